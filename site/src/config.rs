@@ -1,4 +1,9 @@
 //! The settings of a site, and every timeout that affects who may serve.
+//!
+//! A site is a region whose etcd cluster can be the home, the cluster that accepts writes. Its hubs are the Meridian processes in
+//! front of that cluster. Each hub gets a [`SiteConfig`] when it starts. Two different leases appear in [`Timeouts`]: `hub_lease`
+//! limits how long one hub acts for its site, and `home_lease` limits how long one site acts as the home. The home renews the
+//! latter at the arbiter, a store outside the site that records which site is the home.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +26,7 @@ pub(crate) const ARBITER_PREFIX: &str = "meridian/v1/arbiter/";
 pub struct SiteConfig {
     /// The name of this hub, and of the site's mirror.
     pub name: String,
-    /// Its region.
+    /// The region of this hub's site.
     pub region: String,
     /// The home of a new installation.
     pub first_home: String,
@@ -39,14 +44,14 @@ pub struct SiteConfig {
     pub maintenance: bool,
     /// Whether Meridian runs the site's etcd. Clients then cannot administer it.
     pub is_managed: bool,
-    /// The size in bytes of etcd's database from which the hub lets clients only read and delete. etcd's own limit must
-    /// be higher. With `None`, only that limit applies.
+    /// The size of etcd's database, in bytes, above which the hub lets clients only read and delete. etcd's own quota must be
+    /// higher. With `None`, only etcd's quota applies.
     pub space_quota: Option<u64>,
     /// The memory that this node may use. Clients can only read and delete while the keys nearly fill it.
     pub memory_bytes: u64,
     /// Automatic failover and synchronous mode.
     pub failover: FailoverConfig,
-    /// The last `meridian recover`.
+    /// The result of the last `meridian recover`, if an operator has run that command.
     pub recovery: Option<Recovery>,
     /// The timeouts.
     pub timeouts: Timeouts,
@@ -55,9 +60,10 @@ pub struct SiteConfig {
 }
 
 impl SiteConfig {
-    /// See [`Home::failover_timeout`](meridian_home::Home::failover_timeout).
+    /// Returns how long an automatic failover can take, or zero if none can happen. See
+    /// [`Home::failover_timeout`](meridian_home::Home::failover_timeout).
     pub(crate) fn failover_timeout(&self) -> Duration {
-        /// For the takeover and for the nodes to reconnect.
+        /// Time for the takeover itself, and for the nodes to reconnect.
         const MARGIN: Duration = Duration::from_secs(2);
         if self.failover.has_arbiter() || self.failover.sites_can_change {
             let timeouts = self.timeouts.for_arbiter(self.failover.arbiter);
@@ -67,7 +73,8 @@ impl SiteConfig {
         }
     }
 
-    /// Whether this site can work with this many of its hubs. Each runs a member of a managed etcd.
+    /// Whether the site can work while only `hubs` of its hubs run. With managed etcd, each hub runs an etcd member, so the site
+    /// needs a majority.
     pub(crate) fn can_work_with(&self, hubs: usize) -> bool {
         if self.is_managed {
             hubs * 2 > self.hub_count()
@@ -92,15 +99,18 @@ impl SiteConfig {
     }
 }
 
-/// Whether the home of `epoch` is an adopted cluster that has never been anything but the home. Its operator must be able
-/// to go back by deleting Meridian, so its leases keep their original TTLs.
+/// Whether the home of `epoch` is the operator's own etcd cluster, and the home has never moved.
+///
+/// During this trial, the operator must be able to go back to plain etcd by deleting Meridian. The gate therefore does not extend
+/// the TTLs of leases, and etcd expires them itself.
 pub(crate) fn is_on_trial(is_managed: bool, epoch: Epoch) -> bool {
     !is_managed && epoch == Epoch::FIRST
 }
 
-/// The newest version of a site's configuration. While a driver runs, only the addresses of the hubs change.
+/// A shared reference to the newest version of a site's configuration.
 ///
-/// Earlier versions are kept, so that readers need no lock. There is one for each hub that was added or removed.
+/// The versions form a linked list that only grows, so readers need no lock. The list stays short, because it gets a version only
+/// when the hubs, the sites or the arbiter change. While the elected hub's driver runs, only the addresses of the hubs change.
 #[derive(Clone)]
 pub(crate) struct CurrentConfig(Arc<(SiteConfig, OnceLock<CurrentConfig>)>);
 
@@ -126,19 +136,19 @@ impl Deref for CurrentConfig {
     }
 }
 
-/// An operator's decision that all epochs before `epoch` are over, and that `home` starts this one.
+/// An operator's decision that all epochs before `epoch` are over, and that the region `home` starts `epoch`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Recovery {
     /// The region that becomes the home.
     pub home: String,
-    /// Its epoch.
+    /// The epoch that the new home starts.
     pub epoch: Epoch,
 }
 
-/// Whether an environment variable must be kept from an etcd that Meridian starts.
+/// Whether an environment variable must be removed for an etcd process that Meridian starts.
 ///
-/// etcd reads a variable for each flag, and fails if both are set. It would also reach its peers through a proxy that
-/// is meant for the archive's bucket.
+/// etcd reads an `ETCD_*` variable for each flag, and fails if both the variable and the flag are set. A `*_proxy` variable is
+/// meant for the archive's bucket, but etcd would also use that proxy to reach its peers.
 pub fn disturbs_etcd(variable: &str) -> bool {
     let is_flag = variable.starts_with("ETCD_") && variable != "ETCD_UNSUPPORTED_ARCH";
     is_flag || variable.to_ascii_lowercase().ends_with("_proxy")
@@ -161,7 +171,7 @@ pub enum ArbiterKind {
 pub struct FailoverConfig {
     /// Where the home gets its lease.
     pub arbiter: ArbiterKind,
-    /// The durability of writes that do not request one.
+    /// The durability of a write whose client does not request a durability.
     pub durability: Durability,
     /// Whether synchronous writes are acknowledged while no standby is in sync.
     pub continue_without_standby: bool,
@@ -180,43 +190,44 @@ impl FailoverConfig {
     }
 }
 
-/// The timeouts of a site. Tests use the same ones. All hubs of a site must agree on `hub_lease` and `send_grace`.
+/// The timeouts of a site. Tests use the same values. All hubs of a site must agree on `hub_lease` and `send_grace`.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// How long a hub stays elected after it has sent a successful read of the election lease. A successor waits
     /// this long plus the clock drift.
     pub hub_lease: Duration,
-    /// The time between two such reads. `hub_lease` tolerates two lost ones.
+    /// The time between two reads of the election lease. A hub stays elected if two reads in a row are lost.
     pub election_interval: Duration,
-    /// A read also renews the election lease if the last renewal is this old. A hub that misses renewals for a
-    /// second is replaced.
+    /// A read of the election lease also renews it if the last renewal is this old. Another hub replaces the elected hub when the
+    /// lease has not been renewed for a second.
     pub election_renewal: Duration,
-    /// A read without a response is repeated at the next member after this time, which is half of `hub_lease`.
+    /// A read of the election lease is repeated at the next etcd member if it has no response after this time. Half of `hub_lease`.
     pub election_hedge: Duration,
-    /// The most time that a hub gets beyond that second, if etcd or the machines are slow.
+    /// The longest extra time that the elected hub gets to renew the election lease, if etcd or the machines are slow.
     pub election_grace: Duration,
-    /// The time that a hub always gets beyond that second.
+    /// Extra time that the elected hub always gets to renew the election lease, beyond the usual second.
     pub failure_grace: Duration,
     /// How long after the end of its `hub_lease` a hub may still send a write, so that a slow etcd delays writes
     /// instead of stopping them. A switchover waits for such a write.
     pub send_grace: Duration,
     /// How long a hub that steps down waits for writes in flight, and then again for its driver to stop.
     pub step_down: Duration,
-    /// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected.
-    /// Longer than the second after which it can be replaced.
+    /// After this long without a response from etcd, the elected hub resigns if another hub claims to be elected. Longer than the
+    /// second after which another hub can replace it.
     pub replaced_after: Duration,
-    /// After this long without a response from etcd, the elected hub resigns if a sibling is unreachable too.
-    /// Longer than a leader election in etcd.
+    /// After this long without a response from etcd, the elected hub resigns if another hub of its site is unreachable too. Longer
+    /// than a leader election in etcd.
     pub isolated_after: Duration,
-    /// A waiting hub replaces the elected one if more nodes have been stranded at it for this long than reach the
-    /// elected one. Longer than an election after a crash.
+    /// A node is stranded if it reaches only a hub that is not elected. That hub replaces the elected hub if more nodes have been
+    /// stranded for this long than reach the elected hub. Longer than an election after a crash.
     pub stranded_after: Duration,
-    /// The least time between two such replacements by one hub, which limits the harm if both are half reachable.
+    /// The least time between two replacements that one hub makes for stranded nodes. It limits the harm if each of two hubs is
+    /// reachable for only some nodes.
     pub depose_interval: Duration,
 
-    /// The length of the home's lease. A standby waits this long plus the clock drift.
+    /// The length of the home's lease. Before it takes over, a standby waits this long plus the clock drift.
     pub home_lease: Duration,
-    /// How much longer a standby waits while a hub of the home's site is running. That site may only be electing
+    /// How much longer than `home_lease` a standby waits while a hub of the home's site is running. That site may only be electing
     /// a leader in etcd, a hub, or both.
     pub election_wait: Duration,
     /// Replaces `election_wait` while a majority of three or more hubs is running. One lost machine can cause
@@ -233,24 +244,27 @@ pub struct Timeouts {
     pub arbiter_retry: Duration,
     /// The delay after a request to the arbiter has failed.
     pub arbiter_backoff: Duration,
-    /// The time between two reads of the arbiter's record while no lease is about to expire. At most half of `home_lease`.
+    /// The time between two reads of the arbiter's record while the home's lease is not about to expire. At most half of
+    /// `home_lease`.
     pub arbiter_read_interval: Duration,
     /// The least time between two renewals at the arbiter. At most a quarter of `home_lease`.
     pub arbiter_write_interval: Duration,
-    /// How often a hub exchanges the operator's pause with the arbiter, if nothing depends on it right now.
+    /// How often a hub exchanges the operator's pause of automatic failover with the arbiter, while no action waits for that
+    /// setting.
     pub arbiter_pause_interval: Duration,
-    /// How often the home writes the arbiter's record while promises alone renew its lease.
+    /// How often the home writes the arbiter's record while the other sites renew its lease, by promising not to take over.
     pub arbiter_refresh: Duration,
-    /// The home renews its lease only if its etcd has committed a probe this recently.
+    /// The home renews its lease only if its etcd has committed a probe this recently. A probe is a write that creates no revision.
     pub probe_validity: Duration,
     /// How long a probe may take. Longer than `probe_validity`, so that a slow etcd still gets some renewals.
     pub probe_timeout: Duration,
-    /// The lag after which a standby is no longer in sync, apart from its time for large revisions. At least four times `arbiter_interval`.
+    /// The lag after which a standby is no longer in sync. The extra time that a standby gets for a large revision does not count
+    /// as lag. At least four times `arbiter_interval`.
     pub standby_timeout: Duration,
     /// How long a standby's position stays valid without a new report.
     pub position_validity: Duration,
-    /// When nothing was released for this long, all standbys get the whole log, so that one can replace the
-    /// required standby. At most half of `standby_timeout`.
+    /// When no revision was released to clients for this long, the hub sends the whole log to all standbys, so that another standby
+    /// can replace the required standby. At most half of `standby_timeout`.
     pub release_stall: Duration,
 
     /// How long a switchover may pause writes before it is rolled back.
@@ -299,7 +313,7 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    /// The defaults, with an elected hub that may be silent for `failure_grace` longer before it is replaced.
+    /// Returns the default timeouts, except that the elected hub may be silent for `failure_grace` longer before it is replaced.
     pub fn with_failure_grace(failure_grace: Duration) -> Self {
         let defaults = Self::default();
         Self {
@@ -331,8 +345,8 @@ impl Timeouts {
         }
     }
 
-    /// How long after its election a hub's predecessor can still send a write. A switchover does not start before
-    /// then, because that write would miss the new home.
+    /// How long after a hub's election its predecessor can still send a write. A switchover does not start before then, because
+    /// such a write would not reach the new home.
     pub(crate) fn late_write(&self) -> Duration {
         planted!(SwitchoverIgnoresLateWrites, return Duration::ZERO);
         with_drift(self.send_grace + SEND_DELAY_MAX)

@@ -1,4 +1,8 @@
-//! Keeps the calls of clients from overloading the site's etcd, and from making it look dead.
+//! Keeps the calls of clients from overloading the site's etcd.
+//!
+//! The home's hub regularly sends etcd a *probe*, a write that creates no revision, and renews the home's lease only while probes
+//! commit in time. An overloaded etcd would therefore look dead, and cause a failover. So the gate gets a turn from [`ClusterLoad`]
+//! for each call of a client, and calls are held back while a probe is slow.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -13,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::{config::Timeouts, metrics::LOAD_SHED};
 
-/// The calls that all nodes have at this hub's own cluster.
+/// Limits the calls of all nodes that are in progress at this hub's own cluster.
 pub(crate) struct ClusterLoad {
     load: Load,
     host: Arc<Host>,
@@ -36,6 +40,7 @@ impl ClusterLoad {
         }
     }
 
+    /// Waits until `call` may be sent to etcd. The call keeps its turn until the result is dropped.
     pub(crate) async fn admit(
         &self,
         call: &Call,
@@ -46,16 +51,18 @@ impl ClusterLoad {
             .await
     }
 
-    /// Runs for as long as the hub waits for etcd to commit a probe. If that takes long, it holds back calls, and
-    /// reports with `is_busy` while one that etcd already has explains the delay.
+    /// Holds back calls while a probe is slow. The caller polls this future for as long as it waits for the probe.
     ///
-    /// No large call starts meanwhile, so clients cannot keep a failed etcd from being replaced.
+    /// Calls `is_busy` repeatedly while a large call that etcd is already executing explains the delay. No new large call starts
+    /// meanwhile, so clients cannot keep a failed etcd from being replaced.
     pub(crate) async fn shed_until_dropped(&self, is_busy: impl Fn()) -> Infallible {
         sleep(self.shed_after).await;
         let _shedding = self.load.shed();
         counter!(LOAD_SHED).increment(1);
         loop {
-            self.load.explains_slowness().then(&is_busy);
+            if self.load.explains_slowness() {
+                is_busy();
+            }
             sleep(self.interval).await;
         }
     }

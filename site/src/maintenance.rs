@@ -1,4 +1,14 @@
-//! Keeps the site's etcd within its quota: compacts, defragments, and clears the NOSPACE alarm (decision 0024).
+//! Keeps the site's etcd within its quota (decision 0024).
+//!
+//! etcd's automatic compaction considers neither the quota nor the standbys, and etcd never defragments or clears an alarm by
+//! itself. So with `move.maintenance`, the site's elected hub reads the status of all members once a second, and performs the first
+//! of these steps that is due:
+//!
+//! 1. Compact the history. `policy` decides when, and up to which revision.
+//! 2. Defragment one member, if all members work. etcd's leader goes last, and first transfers its leadership.
+//! 3. Clear the NOSPACE alarm, if every member has room again.
+//!
+//! A cluster that has diverged from the home is never compacted, because its history may be the only record of lost writes.
 
 mod policy;
 pub(crate) mod verification;
@@ -43,14 +53,14 @@ struct Maintenance {
     compactor: Compactor,
     /// The last position of each mirror that is connected to this hub, by region and name.
     mirrors: BTreeMap<(String, String), (Revision, Instant)>,
-    /// The size at which a cluster that does not report its quota has raised the alarm.
+    /// The database size at which etcd raised the NOSPACE alarm. It stands in for the quota if etcd does not report one.
     full_at: Option<i64>,
-    /// The members that have not been defragmented since a compaction under the alarm. etcd updates the space in
-    /// use only with later writes, which the alarm prevents.
+    /// The members that have not been defragmented since a compaction during the alarm. Their reported space in use is outdated:
+    /// etcd updates that number only with later writes, which the alarm prevents.
     unmeasured: BTreeSet<usize>,
 }
 
-/// Never returns.
+/// Maintains the cluster, if the configuration enables that. Never returns.
 pub(crate) async fn run(cx: Arc<Context>) {
     let mut state = Maintenance::default();
     loop {
@@ -78,10 +88,11 @@ impl Maintenance {
         let statuses = join_all(statuses).await;
         let members: Vec<_> = statuses.iter().flatten().collect();
         let mut errors = members.iter().flat_map(|member| &member.errors);
-        let etcd_has_alarm = errors.any(|it| it.contains("NOSPACE"));
+        let etcd_has_alarm = errors.any(|error| error.contains("NOSPACE"));
         let own_quota = cx.parts.config.space_quota.map(u64::cast_signed);
         if etcd_has_alarm && own_quota.is_some() {
-            // The alarm outlasts a restart with a higher limit, and would keep the hubs from using the reserve.
+            // With managed etcd the hub enforces the quota, and etcd has a higher limit. etcd's own alarm survives a restart with a
+            // higher limit, and would keep the hubs from using the space between the two.
             with_timeout(cx.copy.cluster.clear_space_alarms()).await?;
         }
         let fullest = members.iter().max_by_key(|member| member.db_in_use);
@@ -90,23 +101,31 @@ impl Maintenance {
         };
         let largest = members.iter().map(|member| member.db_size).max();
         let has_alarm = etcd_has_alarm || cx.parts.gate.space_alarm.is_over_quota();
-        // The quota may have been raised since.
+        // Discard the estimate if a file has grown well beyond it, because the quota must have been raised since.
         let full_at = self.full_at.filter(|at| largest <= Some(at + at / 8));
-        self.full_at = full_at.or(largest.filter(|_| has_alarm));
+        self.full_at = if has_alarm {
+            full_at.or(largest)
+        } else {
+            full_at
+        };
         let full_at = self.full_at;
-        let space = |it: &MemberStatus| {
-            let quota = own_quota.or(it.db_quota).or(full_at);
-            Space::new(it.db_size, it.db_in_use, quota, has_alarm)
+        let space = |member: &MemberStatus| {
+            let quota = own_quota.or(member.db_quota).or(full_at);
+            Space::new(member.db_size, member.db_in_use, quota, has_alarm)
         };
         if self
             .compact(cx, fullest.header.revision, space(fullest))
             .await?
         {
-            self.unmeasured = (0..statuses.len()).filter(|_| has_alarm).collect();
+            self.unmeasured = if has_alarm {
+                (0..statuses.len()).collect()
+            } else {
+                BTreeSet::new()
+            };
             return Ok(());
         }
         // A member is blocked while it defragments, so all others must work.
-        if members.len() < statuses.len() || members.iter().any(|it| it.leader.is_none()) {
+        if members.len() < statuses.len() || members.iter().any(|member| member.leader.is_none()) {
             return Ok(());
         }
         let is_leader = |member: &MemberStatus| member.leader == Some(member.header.member_id);
@@ -114,11 +133,13 @@ impl Maintenance {
             .filter(|at| self.unmeasured.contains(at) || space(members[*at]).is_fragmented());
         if let Some(index) = fragmented.min_by_key(|at| is_leader(members[*at])) {
             let mut others = members.iter();
-            let successor = others.find(|other| !is_leader(other) && !other.is_learner);
-            return match successor.filter(|_| is_leader(members[index])) {
-                // The leader answers all lease calls, and those include the hubs' election.
-                Some(next) => with_timeout(clients[index].move_leader(next.header.member_id)).await,
-                None => {
+            let successor = others.find(|member| !is_leader(member) && !member.is_learner);
+            return match successor {
+                // The leader serves all lease calls, including those of the hub election, so it must not be blocked.
+                Some(next) if is_leader(members[index]) => {
+                    with_timeout(clients[index].move_leader(next.header.member_id)).await
+                }
+                Some(_) | None => {
                     self.unmeasured.remove(&index);
                     defragment(cx, &clients, index, has_alarm).await
                 }
@@ -142,9 +163,9 @@ impl Maintenance {
         let cluster = &cx.copy.cluster;
         let needed_after = match self.stage {
             Stage::Leading => self.slowest_reader(cx, now),
-            // The history of a cluster that is no copy of the home may be the only record of lost writes.
+            // The history of a cluster that is not a copy of the home may be the only record of lost writes.
             _ if cx.position() == Revision::ZERO || cx.divergence().is_some() => return Ok(false),
-            // The mirror repeats the home's compactions, so only a lack of space needs another one.
+            // On a standby, the mirror repeats the home's compactions. Only a lack of space justifies compacting further.
             _ => Revision::ZERO,
         };
         let Some(due) = self.compactor.due(now, revision, space, needed_after) else {
@@ -164,9 +185,11 @@ impl Maintenance {
         Ok(true)
     }
 
-    /// Returns the lowest position of any standby or mirror. That of a site is zero until it has reported one.
+    /// Returns the lowest revision that any standby site or standalone mirror has reached. A site counts as zero until it has
+    /// reported its position.
     fn slowest_reader(&mut self, cx: &Context, now: Instant) -> Revision {
-        // Any hub of a site can run its mirror, so the position of one that has stopped means nothing.
+        // A site's position comes from `standbys` below. Any of its hubs can run the mirror, so a position that one hub reported
+        // earlier must not be remembered.
         self.mirrors.retain(|(region, _), (_, seen)| {
             now - *seen < MIRROR_MEMORY && !cx.parts.config.sites.contains_key(region)
         });
@@ -195,7 +218,9 @@ async fn defragment(
     let config = &cx.parts.config;
     let is_only_member = members.len() == 1;
     // While its only member is blocked, a home keeps its lease only through the promises of all other sites.
-    let mut positions = config.others().map(|it| cx.parts.standbys.position(it));
+    let mut positions = config
+        .others()
+        .map(|region| cx.parts.standbys.position(region));
     if is_only_member
         && config.failover.has_arbiter()
         && cx.driver_state.lock().stage == Stage::Leading

@@ -1,4 +1,4 @@
-//! Metrics of the authority and its gate.
+//! The metrics of a hub: whether it serves, and how many calls it holds back or forwards.
 
 meridian_runtime::declare_metrics! {
     /// 1 if this hub serves nodes, 0 while another region is the home.

@@ -1,4 +1,11 @@
-//! The parts of a hub that exist whether or not it is elected.
+//! The components of a hub that exist for the life of the process, whether or not the hub is elected.
+//!
+//! A hub is the process through which other nodes reach a site's etcd. [`Parts::start`] creates and connects its components: the
+//! links to other nodes, the authority (which says whether this hub may serve), the gate (which enforces the authority on each
+//! call), and the tracking of the standbys. What exists only while the hub is elected is in `tenure::context`.
+//!
+//! A hub uses three sets of [`Threads`], each with its own connections to etcd. Clients therefore cannot delay the election or the
+//! renewal of the home's lease, however much work they cause.
 
 use std::sync::Arc;
 
@@ -28,7 +35,7 @@ use crate::{
     users::state::UserState,
 };
 
-/// The threads of a hub. Whatever clients do on theirs, the others keep running.
+/// The three sets of threads of a hub. If clients saturate their threads, the other two sets keep running.
 #[derive(Clone)]
 pub struct Threads {
     /// Calls, snapshots and status requests.
@@ -62,7 +69,7 @@ impl Threads {
     }
 }
 
-/// A hub's connections to etcd. Each belongs to the [`Threads`] of the same name.
+/// A hub's connections to etcd. Each connection runs on the set of [`Threads`] with the same name.
 #[derive(Clone)]
 pub struct Clusters {
     /// The site's cluster, for the calls of clients.
@@ -79,24 +86,26 @@ pub struct Clusters {
     pub home_login: Option<Credentials>,
 }
 
+/// The components that all tasks of a hub share.
 pub(crate) struct Parts {
     pub(crate) config: CurrentConfig,
-    /// The configuration and the arbiter that apply when the driver has stopped.
+    /// A new configuration and arbiter, which the supervisor applies after it has stopped the driver.
     pub(crate) next_config: Mutex<Option<(SiteConfig, Arbiter)>>,
-    /// What the driver that was stopped for that had checked, while this hub has stayed elected.
+    /// The result of the history check of the driver that was stopped for `next_config`. The next driver reuses it, if this hub has
+    /// stayed elected.
     pub(crate) kept_history: Mutex<Option<(Epoch, History)>>,
-    /// The lease that such a driver had.
+    /// The end of the home's lease, kept from one driver to the next like `kept_history`.
     pub(crate) kept_lease: Mutex<Option<(Epoch, Deadline)>>,
-    /// The recovery that the process has started with.
+    /// The recovery that was in the configuration when the process started.
     pub(crate) initial_recovery: Option<crate::config::Recovery>,
-    /// The current arbiter. `clusters` has the one at the start.
+    /// The current arbiter. `clusters.arbiter` is the arbiter with which the process started.
     pub(crate) arbiter: Arc<Mutex<Arbiter>>,
     pub(crate) clusters: Clusters,
     pub(crate) threads: Threads,
     pub(crate) host: Arc<Host>,
     /// Serves other nodes while the site is the home.
     pub(crate) hub: Arc<Hub>,
-    /// Follows the hub that serves, while that is another one.
+    /// Connects to the hub that serves, while that is another hub.
     pub(crate) node: Node,
     pub(crate) authority: Arc<Publisher>,
     pub(crate) standbys: Arc<Standbys>,
@@ -105,12 +114,12 @@ pub(crate) struct Parts {
     pub(crate) gate: Arc<Gate>,
     pub(crate) managed_members: Mutex<Vec<Cluster>>,
     pub(crate) pause: Pause,
-    /// The client in every [`Parts::source`], so that they share one login.
+    /// The client of the home that every [`Parts::source`] uses, so that they share one login.
     home: Cluster,
 }
 
 impl Parts {
-    /// Opens the ports. The hub stays closed until it is elected.
+    /// Creates the components and opens the ports. The hub does not serve its cluster until it is elected.
     pub(crate) fn start(
         config: SiteConfig,
         uplink: NodeConfig,
@@ -201,7 +210,8 @@ impl Parts {
         }))
     }
 
-    /// One client for each member of the site's cluster. With managed etcd, `configured` has only this node's member.
+    /// Returns one client for each member of the site's cluster. With managed etcd, `configured` has only this node's member, so
+    /// the list from `Site::set_members` is used instead.
     pub(crate) fn members(&self, configured: &Standby) -> Vec<Cluster> {
         Some(self.managed_members.lock().clone())
             .filter(|all| all.len() > 1)

@@ -1,4 +1,16 @@
-//! One hub of a site: what a process starts, and what its links and its admin port call.
+//! [`Site`], the entry point of this crate: one running hub of a site.
+//!
+//! A site is a region whose etcd cluster can be the home, and a hub is a process through which other nodes reach that cluster.
+//! [`Site::start`] opens the hub's port, connects to the site's other hubs (its *siblings*), and joins the election among them. The
+//! winner runs the *driver*, the tasks that serve the cluster or mirror into it. The other hubs forward their calls.
+//!
+//! The rest of the process uses a `Site` in three ways:
+//!
+//! - Its gateway makes calls through [`Site::home`], and follows [`Site::log`].
+//! - The admin port and the installation read the status, run commands and change the configuration.
+//! - The links pass on what other nodes send, through [`SiteService`].
+//!
+//! The submodules add methods for stopping a hub (`handover`, `turns`), for slow machines (`limits`) and for repairs (`data`).
 
 mod data;
 pub(crate) mod handover;
@@ -63,7 +75,7 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How soon a hub notices that a bucket accepts its writes again.
 const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Starts the commands of [`Site::forward_command`]. Hubs of other sites can send no others.
+/// The prefix of the commands that [`Site::forward_command`] sends. A hub accepts no other commands from the hubs of other sites.
 pub const FORWARDED: &str = "forwarded?";
 
 const USERS_REQUEST: &str = "users";
@@ -95,7 +107,7 @@ pub struct Site {
     commands: OnceLock<CommandHandler>,
     /// The tasks of the election and the driver. Stopping them makes the hub resign.
     election_tasks: TaskGroup,
-    /// Held while this hub hands its site's roles over.
+    /// Held while this hub moves the home away from a stopping site, so that only one attempt runs at a time.
     releasing: tokio::sync::Mutex<()>,
     limits: limits::State,
     turn: turns::State,
@@ -158,7 +170,7 @@ impl Site {
             .map_err(StartError::Duplicate)?;
         (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
         (threads.replication).spawn_until_stopped("limits", site.clone().watch_limits());
-        // The connections to the arbiter belong to these threads.
+        // These tasks run on the authority's threads, because the connections to the arbiter belong to those threads.
         (threads.authority).spawn_until_stopped("pause", pause::run(parts.clone()));
         (threads.authority).spawn_until_stopped("bucket", watch_bucket(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
@@ -195,7 +207,7 @@ impl Site {
         });
         self.siblings.connect_new();
         if let Some(driver) = self.driver() {
-            // A driver that is busy finds the change at its next periodic check.
+            // If the driver's queue is full, the driver finds the change at its next periodic check.
             let _ = driver.cx.inputs.try_send(Input::HubsChanged);
         }
     }
@@ -208,8 +220,8 @@ impl Site {
         }
     }
 
-    /// Makes sure that the arbiter of this `generation` never grants a lease again, so that another one can be used.
-    /// Only the home's elected hub can do that. It takes up to three leases.
+    /// Closes the arbiter of this `generation`, so that it never grants a lease again and another arbiter can be used. Only the
+    /// home's elected hub can do that. It takes up to three lease periods.
     pub async fn close_arbiter(&self, generation: i64) -> Result<(), CloseError> {
         let driver = self.driver().ok_or(CloseError::NotReady)?;
         driver.cx.arbiter.close(generation).await
@@ -225,7 +237,7 @@ impl Site {
         &self.parts.threads
     }
 
-    /// The home for this process's own calls. They pass the same gate as those of other nodes.
+    /// Returns the home for this process's own calls. They pass the same gate as the calls of other nodes.
     pub fn home(&self) -> Arc<dyn Home> {
         self.parts.gate.clone()
     }
@@ -245,7 +257,7 @@ impl Site {
         })
     }
 
-    /// What the hub and its uplink share.
+    /// Returns the state that the hub shares with its uplink, such as the newest topology record.
     pub fn host(&self) -> &Arc<Host> {
         &self.parts.host
     }
@@ -255,7 +267,7 @@ impl Site {
         &self.parts.hub
     }
 
-    /// The side of the links that follows another hub.
+    /// The uplink: the side of the links that connects to the hub that serves, while that is another hub.
     pub fn node(&self) -> &Node {
         &self.parts.node
     }
@@ -265,12 +277,12 @@ impl Site {
         self.parts.authority.state().authority.clone()
     }
 
-    /// Whether the hub, and not its uplink, is this process's way to the home.
+    /// Whether this hub serves its own cluster as the home, instead of forwarding calls or waiting.
     pub fn is_home(&self) -> bool {
         self.parts.authority.state().authority.epoch().is_some()
     }
 
-    /// Whether the home has the standby that its writes need, if they need one.
+    /// Whether the standbys that writes need are connected. Always true in asynchronous mode.
     pub fn has_required_standby(&self) -> bool {
         self.parts.standbys.allows(Condition::Writable)
     }
@@ -293,7 +305,7 @@ impl Site {
         self.siblings.driver()
     }
 
-    /// The state of the site as its elected hub reports it, or as far as this hub knows it if none responds.
+    /// Returns the state of the site as its elected hub reports it. If no elected hub responds, returns what this hub knows.
     pub fn status(&self) -> SiteStatus {
         let own = self.driver().map(|driver| driver.status());
         let mut status = own
@@ -333,14 +345,20 @@ impl Site {
         }
         let config = self.config();
         let hubs = config.sites.get(&config.region).map(Vec::len);
-        status.machines = hubs.filter(|_| config.failover.sites_can_change);
+        status.machines = if config.failover.sites_can_change {
+            hubs
+        } else {
+            None
+        };
         status.election = self.siblings.status();
         status.etcd = self.parts.clusters.clients.describe();
         status
     }
 
-    /// The latest version of the home's users that the site's elected hub has seen, and the users unless the home is
-    /// still reading them. `None` if that hub does not follow the users.
+    /// Returns the latest version of the home's etcd users that the site's elected hub has seen, and the users themselves.
+    ///
+    /// The users are `None` while the home is still reading them. The whole result is `None` if the elected hub has no information
+    /// about the users.
     pub async fn users(&self) -> Option<(AuthVersion, Option<Users>)> {
         if self.driver().is_some() {
             return self.parts.users.of_home();
@@ -375,29 +393,29 @@ impl Site {
         pause::command(&self.parts, is_paused).await
     }
 
-    /// Why no driver may be running.
+    /// Explains why the site may have no elected hub.
     pub fn why_undetermined(&self) -> String {
         let problem = self.siblings.election_problem.lock().clone();
         problem.unwrap_or("no elected hub of this site responds".to_owned())
     }
 
-    /// Lets the site's other hubs run commands on this one. Later calls are ignored.
+    /// Lets other hubs run commands on this hub. Later calls are ignored.
     pub fn serve_commands(&self, handler: CommandHandler) {
         let _ = self.commands.set(handler);
     }
 
-    /// Lets this hub replace an elected one at once when `probe` shows that it has ended. Later calls are ignored.
+    /// Lets this hub replace the elected hub at once when `probe` shows that its process has ended. Later calls are ignored.
     pub fn probe_hosts_with(&self, probe: HostProbe) {
         let _ = self.siblings.host_probe.set(probe);
     }
 
-    /// Runs a command on the elected hub, if that is another one and it responds. If the link fails, the output
-    /// ends early.
+    /// Runs a command on the site's elected hub. Returns `None` if this hub is elected, or if no elected hub responds. If the link
+    /// fails, the output ends early.
     pub fn relay_command(&self, command: &str) -> Option<BoxStream<'static, String>> {
-        let (elected, _) = self
-            .siblings
-            .elected()
-            .filter(|_| self.driver().is_none())?;
+        let (elected, _) = self.siblings.elected()?;
+        if self.driver().is_some() {
+            return None;
+        }
         let command = command.to_owned();
         let lines =
             stream::once(async move { stream::iter(elected.request(command).await).flatten() })
@@ -409,8 +427,8 @@ impl Site {
         )
     }
 
-    /// Runs a command on the hub `name` of `region`, or on any of its hubs. Returns `None` if that was not sent, because no
-    /// such hub responds. If the link fails later, the output ends early.
+    /// Runs a command on the hub `name` of `region`, or on any hub there if `name` is `None`. Returns `None` if the command was not
+    /// sent, because no such hub responds. If the link fails later, the output ends early.
     pub async fn forward_command(
         &self,
         region: &str,
@@ -435,7 +453,7 @@ impl Site {
             .ok()?
             .ok()?;
         let lines = stream::iter(hub.request(format!("{FORWARDED}{command}")).await).flatten();
-        // The stream owns the link.
+        // `scan` keeps the link open for as long as the stream exists.
         Some(
             lines
                 .scan(hub, |_, line| std::future::ready(line.ok()))
@@ -523,7 +541,7 @@ async fn watch_bucket(parts: Arc<Parts>) {
     }
 }
 
-/// Keeps other hubs out of the directory while the result exists.
+/// Locks the state directory against other hubs, until the returned file is dropped.
 fn lock_state_dir(path: &Path) -> Result<File, StartError> {
     let dir = File::open(path).map_err(|error| StateError::Io(path.to_owned(), error))?;
     match dir.try_lock() {

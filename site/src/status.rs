@@ -1,4 +1,7 @@
-//! What a hub reports about its site.
+//! [`SiteStatus`]: what a hub reports about its site, for `meridian status` and the status page.
+//!
+//! The site's elected hub builds the status from the latest results of its tasks, without any I/O, and sends it to the site's other
+//! hubs. The status also lists the site's problems as data, which the admin port turns into findings.
 
 use meridian_home::HomeStatus;
 use meridian_keyspace::Revision;
@@ -23,7 +26,7 @@ use crate::{
     },
 };
 
-/// The state of a site. All its hubs show what the elected one reports, apart from `election` and `etcd`.
+/// The state of a site. All hubs of the site show what the elected hub reports, apart from `election` and `etcd`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteStatus {
@@ -31,15 +34,15 @@ pub struct SiteStatus {
     pub region: String,
     /// In an installation, the number of the site's machines.
     pub machines: Option<usize>,
-    /// What it is doing.
+    /// What the site is doing.
     pub stage: Stage,
-    /// For how long it has been in that stage.
+    /// For how long the site has been in that stage.
     pub stage_seconds: u64,
     /// The home region, if known.
     pub home: Option<String>,
     /// The highest epoch seen.
     pub epoch: Epoch,
-    /// The record in the site's own cluster.
+    /// The topology record in the site's own cluster.
     pub record: Option<RecordStatus>,
     /// The revision up to which the standby equals the home. Zero if unknown, and on the home.
     pub position: i64,
@@ -65,7 +68,7 @@ pub struct SiteStatus {
     pub paused_seconds: Option<u64>,
     /// What currently blocks the site.
     pub problem: Option<String>,
-    /// What is wrong with the site, including `problem` but not what the fields above show.
+    /// What is wrong with the site. The list includes `problem`, but not what the other fields already show.
     pub problems: Vec<Problem>,
     /// This hub's view of the election.
     pub election: ElectionStatus,
@@ -78,11 +81,11 @@ pub struct SiteStatus {
 pub struct ElectionStatus {
     /// This hub's role.
     pub role: ElectionRole,
-    /// Whether it is elected and no other hub can be. False while etcd is down, although the role stays.
+    /// Whether this hub is elected and no other hub can be. False while etcd is down, although the hub keeps its role.
     pub is_exclusive: bool,
     /// The name of the elected hub, if it responds.
     pub elected: Option<String>,
-    /// The site's hubs that respond, including this one.
+    /// The site's hubs that respond, including this hub.
     pub hubs: std::collections::BTreeSet<String>,
 }
 
@@ -90,9 +93,9 @@ pub struct ElectionStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ElectionRole {
-    /// It runs the site's mirror and performs moves.
+    /// The hub serves the site's cluster or runs its mirror, and performs moves.
     Elected,
-    /// It forwards calls to the elected hub.
+    /// The hub forwards calls, and waits to replace the elected hub.
     #[default]
     Waiting,
 }
@@ -104,7 +107,7 @@ pub struct RecordStatus {
     pub epoch: Epoch,
     pub home: String,
     pub base: i64,
-    /// In hexadecimal, because many JSON parsers round a 64-bit number.
+    /// The cluster id in hexadecimal, because many JSON parsers round a 64-bit number.
     pub cluster_id: String,
     pub phase: Phase,
     pub moves: u64,
@@ -191,7 +194,7 @@ fn standby_status(cx: &Context) -> MirrorStatus {
     } else if let Some(reason) = cx.mismatch()
         && !status.state.needs_operator()
     {
-        // Found before a restart; the mirror cannot check it again while the home is down.
+        // The mismatch was found before a restart. The mirror cannot check it again while the home is down.
         status.state = State::Diverged;
         status.reason = reason;
     }
@@ -221,9 +224,9 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
         return problems;
     }
     problems.extend(cx.parts.gate.leases.problem());
-    for other in cx.parts.config.others() {
-        let standby = other.to_owned();
-        match cx.parts.standbys.position(other) {
+    for standby_region in cx.parts.config.others() {
+        let standby = standby_region.to_owned();
+        match cx.parts.standbys.position(standby_region) {
             None => problems.push(Problem::StandbyDisconnected { standby }),
             Some(Revision::ZERO) => problems.push(Problem::StandbyWithoutCopy { standby }),
             Some(_) => {}
@@ -233,8 +236,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     problems
 }
 
-/// Describes a new hub that waits for the only standby which can confirm its history. No other standby can stand in for
-/// that one (decision 0018).
+/// Returns a problem if this hub is new, and waits for the standby in sync to confirm that etcd has lost no revisions. No other
+/// standby can confirm that, because it may lack acknowledged writes (decision 0018).
 fn unconfirmed_history(cx: &Context, site: &SiteStatus) -> Option<Problem> {
     let failover = &site.failover;
     let region = failover.in_sync.as_ref()?;
@@ -247,7 +250,7 @@ fn unconfirmed_history(cx: &Context, site: &SiteStatus) -> Option<Problem> {
     })
 }
 
-/// The problems that no failure elsewhere explains.
+/// Returns the problems that a failure of another site or of the arbiter cannot explain.
 fn local_problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(cx.continuity.lock().problems());

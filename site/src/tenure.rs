@@ -1,4 +1,8 @@
-//! The state of one period in which this hub is elected, and the tasks that keep it current.
+//! The state of a *tenure*, one period in which this hub is the elected hub of its site, and the tasks that keep that state
+//! current.
+//!
+//! `context` is the shared state. `monitor` observes etcd and the other sites, `continuity` checks that etcd has lost no revisions,
+//! `users` and `jwt` keep the standbys' authentication in step, `local_reads` feeds the holds, and `progress` reports a move.
 
 pub(crate) mod context;
 pub(crate) mod continuity;

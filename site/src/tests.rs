@@ -1,10 +1,13 @@
 //! Runs whole installations on virtual time: the real sites, links, mirrors and replicas, in one process.
 //!
-//! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`.
-//! `faults` makes a run from a seed. `moves`, `handover`, `calls`, `damage` and `lockout` are scripted. `invariants` checks every run, and
-//! `bucket` is the arbiter's second store. `planted` proves that those checks find bugs. `liveness` requires progress while faults last.
+//! The network is in memory, and each etcd cluster is the embedded home behind an imitation of `etcd-client`. A run is determined
+//! by its seed, so a failure can be repeated exactly.
 //!
-//! A seed repeats its run exactly.
+//! - `world` builds an installation from `node`, `etcd`, `bucket`, `network`, `routes` and `clients`.
+//! - `invariants` checks the guarantees in every run.
+//! - `faults` derives a sequence of faults from a seed. `liveness` and `slowness` also require progress while faults last.
+//! - `planted` enables deliberate bugs, to prove that those checks find them.
+//! - The other modules are scripted scenarios.
 
 mod bucket;
 mod calls;
@@ -54,7 +57,7 @@ const SMALL: Setup = Setup {
     pace: None,
 };
 
-/// An error describes a violation.
+/// The result of a check. An error describes the violated guarantee.
 type Checked = Result<(), String>;
 
 const fn ms(milliseconds: u64) -> Duration {
@@ -72,7 +75,7 @@ struct Run {
     calls: usize,
 }
 
-/// Runs `script` on a new installation, waits for that to settle, and checks the invariants.
+/// Runs `script` on a new installation, waits for the installation to settle, and checks the invariants.
 fn simulate(setup: Setup, seed: u64, script: impl AsyncFnOnce(&Arc<World>) -> Checked) -> Run {
     simulation::run(seed, async {
         let log = RunLog::start();
@@ -132,7 +135,7 @@ fn scenario(setup: Setup, script: impl AsyncFnOnce(&Arc<World>) -> Checked) {
     }
 }
 
-/// Changes a random setup, so that the same seeds run with each of the arbiter's stores.
+/// Chooses the arbiter's store in a random setup, so that the same seeds run with an etcd cluster and with a bucket.
 type Store = fn(Setup) -> Setup;
 
 const CLUSTER: Store = |setup| setup;

@@ -1,6 +1,10 @@
-//! A node's connection to the home: calls, the log and optionally QUIC links.
+//! [`Upstream`]: where a node sends its calls and reads the log of revisions.
 //!
-//! The binary and the simulation of whole sites both connect a replica to its links here, so they cannot differ.
+//! A node reaches the home in one of three ways: directly at etcd, through hubs in other processes, or through its own hub.
+//! Gateways and mirrors use an `Upstream`, and so work the same in all three cases.
+//!
+//! The binary and the simulation of whole sites both connect a replica to its links with [`Links::attach`], so the simulation tests
+//! the real wiring.
 
 use std::sync::Arc;
 
@@ -23,7 +27,7 @@ pub struct Upstream {
     pub home: Arc<dyn Home>,
     /// Delivers the home's revisions.
     pub log: Arc<dyn Log>,
-    /// `None` if the node connects directly to etcd.
+    /// The node's QUIC links. `None` if the node connects directly to etcd.
     pub links: Option<Links>,
 }
 
@@ -32,7 +36,7 @@ pub struct Upstream {
 pub enum Links {
     /// A node behind hubs.
     Node(Arc<Node>),
-    /// A hub, and the node that it uses while another hub serves.
+    /// A hub. It also has a node, which it uses while another hub serves.
     Site(Arc<Site>),
 }
 
@@ -46,7 +50,7 @@ impl Upstream {
         }
     }
 
-    /// The way through this process's own hub.
+    /// A connection through this process's own hub.
     pub fn from_site(site: Arc<Site>) -> Self {
         Self {
             home: site.home(),
@@ -55,7 +59,7 @@ impl Upstream {
         }
     }
 
-    /// The way through hubs in other processes.
+    /// A connection through hubs in other processes.
     pub fn from_node(node: Node) -> Self {
         tracing::info!(listen = %node.local_addr(), "connecting to a hub");
         Self {
@@ -77,7 +81,8 @@ impl Upstream {
         self.links.as_ref()?.site()
     }
 
-    /// The channels to other nodes of the region, as they open. `None` without links, and after the first call.
+    /// Takes the receiver of the channels that other nodes of the region open. Returns `None` without links, and after the first
+    /// call.
     pub fn take_neighbour_channels(&self) -> Option<mpsc::Receiver<NeighbourChannel>> {
         self.links.as_ref()?.node().take_neighbour_channels()
     }
@@ -87,7 +92,7 @@ impl Upstream {
         self.links.as_ref()?.host().topology().clone()
     }
 
-    /// The traffic between regions. A site has separate counters as a hub and as a node.
+    /// Returns the bytes sent and received between regions. For a hub, that is the sum of its traffic as a hub and as a node.
     pub fn wan_bytes(&self) -> Option<u64> {
         let sides = [
             self.site().map(|site| site.hub().status()),
@@ -124,7 +129,7 @@ impl Links {
         }
     }
 
-    /// What both sides of the links share.
+    /// The state that a process's hub and node share, such as the newest topology record.
     pub fn host(&self) -> &Arc<Host> {
         self.node().host()
     }
@@ -140,8 +145,10 @@ impl Links {
         }
     }
 
-    /// Serves other nodes from the engine's replica, and passes topology records in both directions. The other arguments
-    /// are those of [`Components`].
+    /// Connects the gateway's engine to the links.
+    ///
+    /// Other nodes can then load snapshots from the engine's replica, and topology records pass between the links and the engine in
+    /// both directions. The other arguments are the fields of [`Components`].
     pub fn attach(
         &self,
         engine: &Arc<Engine>,

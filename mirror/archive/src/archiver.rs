@@ -47,7 +47,8 @@ struct Turn {
 impl Turn {
     fn recent_displacements(&self) -> Option<u32> {
         let (count, at) = self.displacements?;
-        (at.elapsed() < TAKEOVER_MAX * 2).then_some(count)
+        let is_recent = at.elapsed() < TAKEOVER_MAX * 2;
+        is_recent.then_some(count)
     }
 }
 
@@ -147,9 +148,10 @@ impl Archiver {
         // After a restore, the last writer has had another cluster.
         let is_restored =
             head.is_some_and(|head| found.position.revision.get() > head.header.highest + RESTORED);
-        if let Some(head) = head
-            .filter(is_others)
-            .filter(|_| !takes_over && !inherits && !is_restored)
+        if let Some(head) = head.filter(is_others)
+            && !takes_over
+            && !inherits
+            && !is_restored
         {
             cx.tracker.lock().clear_errors();
             let grace = TAKEOVER_MIN * (1 << turn.recent_displacements().unwrap_or(0));

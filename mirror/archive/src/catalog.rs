@@ -97,7 +97,8 @@ impl Run {
             window.first = window.first.max(next.after);
             window.from_ms = window.from_ms.max(next.time_ms);
         }
-        (window.first <= window.last).then_some(window)
+        let has_revisions = window.first <= window.last;
+        has_revisions.then_some(window)
     }
 
     /// The objects that lead from the keys and leases at `after` to those at `until`, each with its last such revision.
@@ -212,10 +213,8 @@ impl Archive {
         self.headers
             .lock()
             .retain(|name, _| catalog.listed.contains_key(name));
-        if let Some((name, problem)) = catalog
-            .damage
-            .first_key_value()
-            .filter(|_| links.is_empty())
+        if let Some((name, problem)) = catalog.damage.first_key_value()
+            && links.is_empty()
         {
             return Err(ArchiveError::Invalid(format!(
                 "no object in {} can be read: {name} {problem}. Check the key and the URL",
@@ -327,8 +326,9 @@ impl Catalog {
 
     /// Whether the chain has `link`, by itself or merged.
     pub(crate) fn contains(&self, link: &Link) -> bool {
-        self.chain.iter().any(|other| {
-            other.header.id == link.header.id || (other.first..other.last).contains(&link.last)
+        self.chain.iter().any(|chained| {
+            chained.header.id == link.header.id
+                || (chained.first..chained.last).contains(&link.last)
         })
     }
 

@@ -208,7 +208,8 @@ pub(crate) fn parse_log_name(name: &str) -> Option<(u64, u64)> {
     let (first, last) = name.strip_prefix("log/")?.split_once('-')?;
     let first = first.parse().ok()?;
     let last = last.parse().ok()?;
-    (name.len() == log_name(0, 0).len() && (1..=last).contains(&first)).then_some((first, last))
+    let is_valid = name.len() == log_name(0, 0).len() && (1..=last).contains(&first);
+    is_valid.then_some((first, last))
 }
 
 pub(crate) fn data_name(id: u64, part: u32) -> String {

@@ -57,7 +57,11 @@ fn stamp(timeline: &Timeline<'_>, link: &Link, body: &Body, revision: Revision) 
     let stamp = body.stamps.get(number as usize - 1).cloned();
     let (time_ms, is_exact, author) = stamp.unwrap_or_default();
     Stamp {
-        time_ms: timeline.correct(link, time_ms).filter(|_| is_exact),
+        time_ms: if is_exact {
+            timeline.correct(link, time_ms)
+        } else {
+            None
+        },
         author,
     }
 }
@@ -159,8 +163,8 @@ impl Past for Archive {
                 .replay(start, (range, after.get()), &mut keep, &|| ()))
             .await?;
         }
-        let rest = (bytes > KEPT_BYTES_MAX)
-            .then(|| self.commits(start.0, &timeline, range, (kept_to, until)));
+        let has_more = bytes > KEPT_BYTES_MAX;
+        let rest = has_more.then(|| self.commits(start.0, &timeline, range, (kept_to, until)));
         let mut commits = stream::iter(kept).chain(stream::iter(rest).flatten());
         while let Some((records, stamp)) = commits.try_next().await? {
             let revision = records[0].mod_revision();
@@ -169,9 +173,15 @@ impl Past for Archive {
                 let (key, mut slot) = state
                     .remove_entry(record.key())
                     .unwrap_or_else(|| (record.key().to_vec(), None));
-                let previous =
-                    replace(&mut slot, (!record.is_tombstone()).then(|| record.clone()))?;
-                state.extend(slot.is_some().then_some((key, slot)));
+                let current = if record.is_tombstone() {
+                    None
+                } else {
+                    Some(record.clone())
+                };
+                let previous = replace(&mut slot, current)?;
+                if slot.is_some() {
+                    state.insert(key, slot);
+                }
                 events.push(Event { record, previous });
             }
             let events = events.into();

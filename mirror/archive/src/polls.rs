@@ -77,10 +77,9 @@ impl Session<'_> {
                 );
                 known.extend(changes.iter().filter(|(_, ttl)| **ttl > 0));
                 let revision = seen.min(unchanged_at + 1);
-                let entries = std::mem::take(&mut is_first)
-                    .then_some((0, 0))
-                    .into_iter()
-                    .chain(changes);
+                let was_first = std::mem::take(&mut is_first);
+                let first_entry = was_first.then_some((0, 0));
+                let entries = first_entry.into_iter().chain(changes);
                 self.enqueue(|queue| {
                     queue
                         .listed
@@ -140,7 +139,11 @@ impl Session<'_> {
                     Err(UsersError::Unsupported) => {
                         let is_enabled =
                             within(self.cx.source.home.home().auth_enabled()).await??;
-                        (None, (!is_enabled).then(|| (1, Arc::default())))
+                        if is_enabled {
+                            (None, None)
+                        } else {
+                            (None, Some((1, Arc::default())))
+                        }
                     }
                     Err(error @ UsersError::Denied(_)) => {
                         return Err(ArchiveError::Invalid(error.to_string()));
@@ -186,9 +189,11 @@ impl Session<'_> {
                 }
                 (unchanged_at, version) = (revision, found);
                 self.queue.lock().users_read = Some(Instant::now());
-                is_known
-                    .then_some(())
-                    .ok_or(ArchiveError::Invalid(UsersError::Unsupported.to_string()))
+                if is_known {
+                    Ok(())
+                } else {
+                    Err(ArchiveError::Invalid(UsersError::Unsupported.to_string()))
+                }
             };
             let result = check.await;
             self.cx.tracker.lock().record("store the users", &result);

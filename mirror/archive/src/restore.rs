@@ -253,7 +253,11 @@ impl Archive {
                 let found = timeline.revision_at(time.clone()).await?;
                 (
                     format_time(*time.start()),
-                    found.filter(|_| is_complete || *time.end() <= end_ms),
+                    if is_complete || *time.end() <= end_ms {
+                        found
+                    } else {
+                        None
+                    },
                 )
             }
         };

@@ -375,7 +375,11 @@ impl<'a> Session<'a> {
             let last = (taken.last()).map_or(header.last, |next| next.commit.revision.get());
             let due = queue.listed.iter().take_while(|(seen, _)| *seen <= last);
             let count = due.take(OBJECT_BYTES / LISTED_BYTES).count();
-            body.listed = queue.listed.drain(..count).map(|(_, it)| it).collect();
+            body.listed = queue
+                .listed
+                .drain(..count)
+                .map(|(_, entry)| entry)
+                .collect();
             header.listed_from = body.listed.first().map(|(revision, ..)| *revision);
             if count > 0 {
                 queue.listed_in = Some(number);
@@ -441,7 +445,11 @@ impl<'a> Session<'a> {
             .extend(put.iter().chain(&deletion).map(|record| Probe {
                 revision: record.mod_revision().get(),
                 key: record.key().to_vec(),
-                digest: (!record.is_tombstone()).then(|| digest_of(record.encoded())),
+                digest: if record.is_tombstone() {
+                    None
+                } else {
+                    Some(digest_of(record.encoded()))
+                },
             }));
         header.highest = header.highest.max(header.last);
         (header, body)
@@ -517,7 +525,10 @@ impl Context {
         stored: Option<InstallationObject>,
     ) -> Result<Option<InstallationObject>> {
         let store = &self.archive.store;
-        let Some(text) = state.filter(|_| store.has_key) else {
+        if !store.has_key {
+            return Ok(stored);
+        }
+        let Some(text) = state else {
             return Ok(stored);
         };
         let digest = digest_of(text.as_bytes());

@@ -180,9 +180,9 @@ fn only_a_restore_of_the_end_inherits_from_a_dead_owner() {
         let early = heir.archive.check(heir.owner.as_ref()).await;
         assert!(matches!(early, Err(ArchiveError::OwnerMayBeAlive(_))));
         sleep(secs(60)).await;
-        for other in [drill.owner.as_ref(), None] {
+        for claimant in [drill.owner.as_ref(), None] {
             assert!(matches!(
-                drill.archive.check(other).await,
+                drill.archive.check(claimant).await,
                 Err(ArchiveError::Owned(_))
             ));
         }

@@ -122,20 +122,29 @@ impl Source {
                 ..RangeRead::of(KeyRange::single(&probe.key))
             };
             let page = within(self.home.range(read)).await?;
-            match page.map(|page| page.records.first().map(|it| digest_of(it.encoded()))) {
+            match page.map(|page| {
+                page.records
+                    .first()
+                    .map(|record| digest_of(record.encoded()))
+            }) {
                 Ok(digest) if digest == probe.digest => has_read = true,
                 Err(error) if is_compacted(&error) => {}
                 Err(error) if !is_future_revision(&error) => return Err(error.into()),
                 Ok(_) | Err(_) => return Ok(Some(false)),
             }
         }
-        Ok((has_read || probes.is_empty()).then_some(true))
+        let is_confirmed = has_read || probes.is_empty();
+        Ok(is_confirmed.then_some(true))
     }
 
     /// Returns the topology record that `record` stores, if it is authentic.
     pub(crate) fn topology(&self, record: &Record) -> Option<Topology> {
         let is_put = record.key() == topology::KEY && !record.is_tombstone();
-        is_put.then(|| self.trust.read_key(record))?
+        if is_put {
+            self.trust.read_key(record)
+        } else {
+            None
+        }
     }
 
     /// Adds the TTLs of the leases in `ids` that `known` lacks. A lease that has ended gets zero.

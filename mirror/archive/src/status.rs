@@ -157,7 +157,9 @@ impl Tracker {
         self.archived = header.position();
         self.skew_ms = header.clock.skew_ms;
         let window = self.status.windows.last_mut();
-        if let Some(window) = window.filter(|_| self.status.is_restorable) {
+        if let Some(window) = window
+            && self.status.is_restorable
+        {
             (window.last, window.until_ms) = (header.last, header.time_ms);
         }
     }
@@ -289,14 +291,17 @@ impl Tracker {
 }
 
 pub(crate) fn describe(windows: &[Window]) -> String {
-    let each = windows.iter().map(|it| {
-        let from = format_time(it.from_ms);
-        let until = format_time(it.until_ms);
-        format!("revisions {} to {} ({from} to {until})", it.first, it.last)
+    let descriptions = windows.iter().map(|window| {
+        let from = format_time(window.from_ms);
+        let until = format_time(window.until_ms);
+        format!(
+            "revisions {} to {} ({from} to {until})",
+            window.first, window.last
+        )
     });
     match windows {
         [] => "nothing yet".to_owned(),
-        _ => each.collect::<Vec<_>>().join(" and, after a gap, "),
+        _ => descriptions.collect::<Vec<_>>().join(" and, after a gap, "),
     }
 }
 

@@ -383,7 +383,7 @@ fn split_keys(mut file: &[u8]) -> Vec<&[u8]> {
     let mut keys = Vec::new();
     while let Some(end) = file
         .windows(FORMER_KEY.len())
-        .position(|it| it == FORMER_KEY)
+        .position(|bytes| bytes == FORMER_KEY)
     {
         keys.push(file[..end].trim_ascii());
         file = &file[end + FORMER_KEY.len()..];

@@ -76,7 +76,8 @@ impl<'a> Timeline<'a> {
     /// Returns the true time for a time in `link`, unless the clocks leave it open.
     pub(crate) fn correct(&self, link: &Link, time_ms: u64) -> Option<u64> {
         let (earliest, latest) = self.bounds(link, time_ms).into_inner();
-        (latest - earliest <= 2 * TOLERANCE_MS as u64).then_some(earliest.midpoint(latest))
+        let is_precise = latest - earliest <= 2 * TOLERANCE_MS as u64;
+        is_precise.then_some(earliest.midpoint(latest))
     }
 
     /// Says when `revision` was made.

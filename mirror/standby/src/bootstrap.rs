@@ -1,8 +1,13 @@
-//! Creates a standby from a snapshot of the home.
+//! Creates a standby cluster from a snapshot of the home, so that a mirror can continue from the snapshot's revision.
 //!
-//! A bootstrap downloads the snapshot, extends the TTLs of its leases by the hold (see
-//! [`crate::leases`]), and restores it with etcd's own tool. It can be killed at any point and run
-//! again. It never removes a file that it did not create, or a data directory that etcd has used.
+//! 1. `plan` checks the home, the disk and what an earlier run has left.
+//! 2. `download` fetches the snapshot and verifies its checksum.
+//! 3. `snapshot` adds the *hold* to the TTL of every lease in the file: extra time, so that no lease expires on the standby while
+//!    the mirror is down (see [`crate::leases`]).
+//! 4. `restore` creates the members' data directories with etcd's own tool, or prints the commands that do so.
+//!
+//! A bootstrap can be killed at any point and run again. It never removes a file that it did not create, or a data directory that
+//! etcd has used.
 
 pub(crate) mod bolt;
 pub(crate) mod check;

@@ -1,4 +1,6 @@
-//! The two clusters of a mirror, and the reads and writes that all its parts share.
+//! The two clusters of a mirror, and the small reads and writes that all parts of this crate share.
+//!
+//! A mirror reads from the [`Source`], which is the home, the cluster that accepts writes. It writes to the [`Standby`].
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -27,7 +29,7 @@ pub(crate) fn rebuild_advice() -> String {
     format!("Rebuild the standby with `{}`", Advice::MirrorBootstrap)
 }
 
-/// For a standby that has revisions which the home lacks.
+/// Returns the advice for a standby that has revisions which the home lacks.
 pub(crate) fn save_advice() -> String {
     format!(
         "If the home was restored or has lost writes, this standby has their only copy. \
@@ -41,7 +43,7 @@ pub(crate) fn save_advice() -> String {
 pub struct Source {
     /// The revision log.
     pub log: Arc<dyn Log>,
-    /// Calls to the home.
+    /// The client for calls to the home.
     pub home: Cluster,
     /// Verifies the topology records in the log.
     pub trust: Trust,
@@ -105,7 +107,7 @@ pub fn user_records(commit: &Commit) -> impl Iterator<Item = &Record> {
     records.filter(|record| !record.key().starts_with(reserved::PREFIX))
 }
 
-/// Returns the topology record among `records`, if there is an authentic one.
+/// Returns the topology record (the key that names the home and the epoch), if `records` put it and its signature is valid.
 pub(crate) fn topology_in(records: &[Record], trust: &Trust) -> Option<Topology> {
     let is_put = |record: &&Record| record.key() == topology::KEY && !record.is_tombstone();
     trust.read_key(records.iter().find(is_put)?)

@@ -1,7 +1,8 @@
-//! Tracks the home's compactions, and repeats them on a parity standby.
+//! Polls the home's compacted revision, because the log does not contain compactions. Every mirror runs this task.
 //!
-//! A mirror cannot delay a compaction. It warns when the next one may remove revisions that it has
-//! not replayed yet.
+//! - In parity mode, where the standby has the home's revision numbers, the task repeats each compaction on the standby.
+//! - A mirror cannot delay a compaction, and cannot continue after the home has compacted revisions that it still needs. So the
+//!   task predicts the next compaction, and warns if the mirror is too far behind.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ pub(crate) async fn track_compactions(tracker: StatusTracker, home: Cluster, sta
         let mirrored = status.mirrored_revision;
         // Keep the history of a broken standby for the operator to inspect.
         let may_compact = status.mode == Mode::Parity && !status.state.needs_bootstrap();
-        if let Some(revision) = compactions.standby_target(mirrored).filter(|_| may_compact) {
+        if may_compact && let Some(revision) = compactions.standby_target(mirrored) {
             match standby.compact(Revision::new(revision), false).await {
                 Err(error) if !is_compacted(&error) => {
                     tracing::warn!(%error, revision, "standby compaction failed")
@@ -82,7 +83,7 @@ struct Compactions {
 impl Compactions {
     fn observe(&mut self, compacted: i64, head: i64) {
         match self.home {
-            None => self.first_head = (compacted > 0).then_some(head),
+            None => self.first_head = if compacted > 0 { Some(head) } else { None },
             Some(last) if compacted > last => {
                 self.head_at_compaction = Some(head);
                 let retained = NORMAL_LAG.max(self.head - compacted);
@@ -94,6 +95,7 @@ impl Compactions {
         self.head = self.head.max(head);
     }
 
+    /// Returns the home's compacted revision, if the standby has passed it and is not compacted that far yet.
     fn standby_target(&self, mirrored: i64) -> Option<i64> {
         self.home
             .filter(|home| self.standby < *home && *home < mirrored)
@@ -110,7 +112,8 @@ impl Compactions {
         }
         let by_count = self.retained.map(|retained| self.head - retained);
         let next = self.head_at_compaction.max(by_count)?;
-        (mirrored < next).then(|| {
+        let is_at_risk = mirrored < next;
+        is_at_risk.then(|| {
             format!(
                 "the home's next compaction may reach revision {next}, but the mirror is at \
              {mirrored}. Check whether the standby is slow or down, or delay the \

@@ -1,7 +1,15 @@
-//! Logical mode: copies selected prefixes into any running cluster, optionally under new names.
+//! Logical mode: copies selected prefixes of the home into any running etcd cluster, optionally under new names.
 //!
-//! Several revisions are combined into one transaction, which also updates the [`Checkpoint`].
-//! Revision numbers are not preserved. Keys outside the target prefixes are never touched.
+//! The target cluster, here called the standby, can have its own clients, so revision numbers are not preserved. The mirror stores
+//! its position in that cluster as a [`Checkpoint`]. It works in four steps:
+//!
+//! 1. Claim the checkpoint, which stops any older mirror with the same name.
+//! 2. Check that the home still has the checkpoint's revision, and that no other mirror copies the keys back.
+//! 3. If there is no usable position, compare a snapshot of the home with the standby, and write the differences.
+//! 4. Follow the log. Each transaction combines several revisions, and updates the checkpoint too.
+//!
+//! The mirror must never touch a client's key outside its target prefixes, and never apply a batch twice. If the home has lost
+//! revisions without a failover, the mirror stops instead of deleting keys that only the standby still has.
 
 mod batch;
 mod checkpoint;
@@ -131,8 +139,8 @@ async fn session<'a>(
 
 /// Follows the log until a new copy is needed, and returns the reason.
 ///
-/// One batch is in flight while the next is collected. So an idle mirror sends immediately, and a
-/// busy one sends large batches.
+/// One batch is in flight while the next batch is collected. So an idle mirror sends immediately, and a busy mirror sends large
+/// batches.
 async fn follow(
     context: &Context,
     leases: &LeaseKeeper,

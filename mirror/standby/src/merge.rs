@@ -1,4 +1,6 @@
-//! Pairs up the keys of the home and the standby, holding one page of each in memory.
+//! Pairs up the keys of the home and the standby, holding only one page of each in memory.
+//!
+//! A verification uses the pairs to find differences, and the copy of a logical mirror uses them to repair differences.
 
 use std::{cmp::Ordering, collections::VecDeque, mem};
 
@@ -12,7 +14,7 @@ use crate::clusters::Side;
 
 pub(crate) type Pages<'a, E> = BoxStream<'a, Result<Vec<Record>, E>>;
 
-/// The records of one key. At least one of them exists.
+/// The records of one key on both clusters. At least one of the two exists.
 pub(crate) struct Pair {
     /// The key's name on the home.
     pub(crate) key: Vec<u8>,
@@ -66,7 +68,7 @@ impl<'a, E: 'a> Merge<'a, E> {
                 standby: standby.pop_if(order.is_ge()),
             });
         }
-        Ok((!pairs.is_empty()).then_some(pairs))
+        Ok(if pairs.is_empty() { None } else { Some(pairs) })
     }
 }
 type KeyedPage = VecDeque<(Vec<u8>, Record)>;
@@ -118,7 +120,7 @@ mod tests {
             standby in prop::collection::btree_set(0..40u8, 0..30),
             sizes in [1..5usize, 1..5usize],
         ) {
-            let select = |_, key: &[u8]| (key[0] % 10 < 6).then(|| key.to_vec());
+            let select = |_, key: &[u8]| if key[0] % 10 < 6 { Some(key.to_vec()) } else { None };
             let mut merge = Merge::new(pages(&home, sizes[0]), pages(&standby, sizes[1]), select);
             let pairs = std::iter::from_fn(|| merge.next().now_or_never().unwrap().unwrap());
             let actual = pairs.flatten().map(|p| (p.key[0], p.home.is_some(), p.standby.is_some()));

@@ -1,7 +1,18 @@
-//! Parity mode: each revision of the home becomes the same revision on the standby.
+//! Parity mode: each revision of the home becomes the same revision on the standby (decision 0008).
 //!
-//! A revision is sent as one transaction whose conditions hold only in the state after the previous
-//! revision ([`guard`]). A duplicate, late or reordered transaction therefore changes nothing.
+//! etcd gives every write the next revision number. So the numbers match only if the mirror applies each revision exactly once, in
+//! order, as one transaction, and nothing else writes to the standby. To ensure that, each transaction has conditions that hold
+//! only in the state after the previous revision ([`guard`]). A duplicate, late or reordered transaction therefore changes nothing.
+//!
+//! The mirror runs in *sessions*. A session:
+//!
+//! 1. checks that the standby is a copy of the home (`start`),
+//! 2. reads the log from the standby's next revision (`prefetch`),
+//! 3. turns each revision into a transaction (`plan`, and `shrink` for a large revision),
+//! 4. sends the transactions, and confirms what the standby has applied (`replay`).
+//!
+//! After any failure that a session cannot resolve, a new session starts with the check. If another client has written to the
+//! standby, the standby has *diverged*, and the mirror writes nothing until it is rebuilt.
 
 pub(crate) mod guard;
 pub(crate) mod plan;
@@ -34,7 +45,8 @@ pub(crate) async fn run(context: Context) {
     while !context.drain.is_cancelled() {
         let started = Instant::now();
         let Err(mut stop) = session(&context).await;
-        // A promotion writes to the standby, which looks like divergence.
+        // A promotion, which makes the standby an ordinary cluster, writes to it. That looks like divergence, but needs another
+        // message.
         if matches!(stop, Stop::Diverged(_) | Stop::NeedsBootstrap(_)) {
             let check = with_retries(|| is_promoted(&context.standby.cluster, None));
             if let Ok(Ok(true)) = context.unless_draining(check).await {

@@ -1,8 +1,18 @@
-//! Promotes a standby by restoring the original TTL of each lease.
+//! Promotes the standby of a standalone mirror to an ordinary cluster, by restoring the original TTL of each lease.
 //!
-//! etcd cannot change a TTL. So a promotion detaches a lease's keys, revokes the lease, grants it
-//! again and reattaches the keys. Detached keys are listed in a journal on the standby, which lets
-//! an interrupted promotion resume. A key that a client writes meanwhile keeps that value and lease.
+//! On a standby, every lease has extra TTL, the *hold*, so that it does not expire while the mirror is down. etcd cannot change a
+//! TTL, and revoking a lease deletes its keys. So a promotion takes these steps:
+//!
+//! 1. Record in a reserved key that a promotion has started.
+//! 2. Revoke the *marker*, the lease that identifies a standby, which stops any running mirror. On a parity standby, also rewrite
+//!    the mirror's guard key, so that no late transaction of the mirror applies.
+//! 3. Detach the keys from their leases. The same transaction lists those keys in a *journal* on the standby.
+//! 4. For each journal entry, grant its leases again with their original TTLs, reattach the keys and delete the entry.
+//! 5. Record that the promotion is complete.
+//!
+//! A promotion can be interrupted at any point and run again, because a detached key is always in the journal. Keys keep their
+//! value and `create_revision`, which locks and elections depend on. A key that a client writes meanwhile keeps that client's value
+//! and lease.
 
 mod journal;
 
@@ -47,16 +57,17 @@ use crate::{
 const CONCURRENT_READS: usize = 32;
 const CONCURRENT_GRANTS: usize = 16;
 
-/// A leader can report detached keys as attached for some milliseconds, until it applies the commit.
+/// The retries for granting a lease again. etcd's leader can report detached keys as attached for some milliseconds, until it
+/// applies the commit.
 const REGRANT_RETRY: Retry = Retry::with_delays(20, 1000).attempts(8);
 
-/// A short lease can expire between its grant and the reattachment of its keys.
+/// The attempts to reattach an entry's keys. A short lease can expire between its grant and the reattachment.
 const ATTACH_ATTEMPTS: u32 = 8;
 
-/// A quarter of etcd's minimum TTL.
+/// How often leases are renewed during a promotion: a quarter of etcd's minimum TTL.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Enough to renew about 100,000 leases.
+/// The timeout for one round of renewals. Enough for about 100,000 leases.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options for [`run`].
@@ -175,14 +186,14 @@ pub fn fuzz_journal_entry(value: &[u8]) {
     let _ = JournalEntry::decode(value);
 }
 
-/// Renews leases during `work`, so that those restored early do not expire before it ends.
-/// Renews the leases in `only` if it is set, and otherwise all leases.
+/// Renews leases during `work`, so that the leases that were restored early do not expire before it ends. Renews the leases in
+/// `only` if it is set, and otherwise all leases.
 async fn renew_during<T, E>(
     standby: &Cluster,
     only: Option<&Mutex<BTreeSet<LeaseId>>>,
     work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    // Failures are ignored here. The promotion reports those that matter.
+    // Failed renewals are ignored here. If a failure matters, the promotion itself fails and reports it.
     let renew = || async {
         let ids = only.map(|ids| ids.lock().iter().copied().collect());
         let _ = match ids {
@@ -252,7 +263,7 @@ impl<'a> Promotion<'a> {
             .await?;
         self.report(Step::Finishing, 0, 1);
         if is_parity {
-            // The record names the former home, so hubs at this cluster would reject all requests.
+            // Delete the topology record. It names the former home, so hubs at this cluster would reject all requests.
             while let (_, Some(record)) = with_retries(|| self.standby.get(topology::KEY)).await? {
                 delete_if_unchanged(self.standby, topology::KEY, record.mod_revision()).await?;
                 promoted.topology_removed = true;
@@ -270,8 +281,8 @@ impl<'a> Promotion<'a> {
         Ok(with_retries(|| read_promotion(self.standby, &self.key)).await?)
     }
 
-    /// Replaces the state written at revision `expected`, and reads it back. The response may have been
-    /// lost, or a concurrent promotion may have won.
+    /// Replaces the state that was written at revision `expected`, and returns the stored state. It reads the state back because
+    /// the response may have been lost, or a concurrent promotion may have written first.
     async fn write_state(
         &self,
         state: PromotionState,
@@ -362,7 +373,7 @@ impl<'a> Promotion<'a> {
                 end: end.into(),
             },
             put_op(PROMOTION, to_json(&state)),
-            // Fails the transaction if the marker is gone. The read above was not linearizable.
+            // This put makes the transaction fail if the marker is gone. The read of the marker above was not linearizable.
             WriteOp::Put {
                 key: MARKER_CHECK.into(),
                 value: Bytes::new(),
@@ -501,7 +512,8 @@ impl<'a> Promotion<'a> {
         let current = with_retries(|| self.standby.lease_time_to_live(lease.id, true)).await?;
         let current = current.unwrap_or_default();
         if !current.keys.is_empty() && !self.is_eligible(&current) {
-            // Another logical mirror, for example, may need the lease's hold.
+            // The lease now has keys that this promotion must not touch. They may belong to another logical mirror, which needs the
+            // hold.
             return Err(PromoteError::Busy(lease.id));
         }
         let mut builder = JournalBuilder::default();
@@ -595,7 +607,7 @@ impl<'a> Promotion<'a> {
                     promoted.keys += attached as u64;
                     promoted.keys_skipped += keys.saturating_sub(attached) as u64;
                 }
-                // A response was lost, or a concurrent promotion was first.
+                // The entry was already removed: a response was lost, or a concurrent promotion was first.
                 Ok(None) => {}
             }
             break;

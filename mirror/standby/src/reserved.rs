@@ -1,4 +1,6 @@
-//! The keys that mirrors use for their own state.
+//! The names of the keys in which mirrors store their own state on a standby.
+//!
+//! Any client of etcd can write these keys too, so the code that reads them ignores contents that Meridian did not write.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,14 +13,14 @@ pub(crate) fn is_cluster_local(key: &[u8]) -> bool {
     key.starts_with(PREFIX) || key == meridian_revlog::topology::KEY
 }
 
-/// Written with every revision that is replayed in parity mode. There is one guard per standby, so
-/// a second mirror cannot apply a revision twice.
+/// The guard, which a parity mirror compares and writes in every transaction, so that each revision applies once and in order.
+/// There is one guard per standby, so even a second mirror cannot apply a revision twice.
 pub const GUARD: &[u8] = b"meridian/v1/mirror/guard";
 
-/// The state of a promotion. Its journal is stored under this prefix.
+/// The state of a promotion, which turns a standby into an ordinary cluster. The promotion's journal is stored under this prefix.
 pub const PROMOTION: &[u8] = b"meridian/v1/mirror/promotion";
 
-/// Attached to the marker lease by a promotion, to make a transaction depend on that lease.
+/// A key that a promotion attaches to the standby's marker lease, so that a transaction fails if that lease is gone.
 pub const MARKER_CHECK: &[u8] = b"meridian/v1/mirror/marker-check";
 
 /// Returns the equivalent of [`PROMOTION`] for one logical mirror.

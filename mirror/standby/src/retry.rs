@@ -1,4 +1,7 @@
-//! Classifies failed calls, and retries them.
+//! The retry policies of this crate, and the classification of failed calls to the standby.
+//!
+//! A mirror retries after an outage, but must stop and name the fix if the standby is full or rejects a request. [`Failure`] tells
+//! those cases apart.
 
 use std::time::Duration;
 
@@ -20,10 +23,10 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    /// For a cluster that is unavailable, for example during an election.
+    /// The policy for a cluster that is unavailable, for example during an election.
     pub(crate) const OUTAGE: Self = Self::with_delays(50, 3000);
 
-    /// For a state that is expected soon.
+    /// The policy for polling a state that is expected soon.
     pub(crate) const POLL: Self = Self::with_delays(20, 500);
 
     /// Repeats forever, with exponential backoff.

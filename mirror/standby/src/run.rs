@@ -1,4 +1,7 @@
-//! Starts and stops the tasks of one mirror.
+//! [`Mirror`]: starts and stops the tasks that replicate the home into a standby cluster.
+//!
+//! A mirror consists of the replication itself (`parity` or `logical`), the keeper of the standby's leases, a task that follows the
+//! home's compactions, and a probe of the home's revision for measuring the lag. All of them report to one [`StatusTracker`].
 
 use std::{
     sync::{Arc, Once},
@@ -61,6 +64,8 @@ pub struct Mirror {
 }
 
 /// Applies the home's lease grants and revocations to the standby while its mirror runs.
+///
+/// The log contains neither. In synchronous mode and during a switchover, the home sends them separately and waits for the result.
 #[derive(Clone)]
 pub struct LeaseWriter {
     tracker: StatusTracker,
@@ -164,7 +169,7 @@ impl Mirror {
         mirror
     }
 
-    /// Also keeps the standby's users, passwords and roles equal to the home's.
+    /// Starts another task that keeps the standby's users, passwords and roles equal to the home's.
     pub fn copy_users(&self, home: Cluster, standby: Cluster) {
         self.spawn(
             "users",
@@ -180,8 +185,8 @@ impl Mirror {
         });
     }
 
-    /// Stops the mirror after the transactions in flight have completed or timed out. One that
-    /// timed out can still be applied later, if its guard matches.
+    /// Stops the mirror after the transactions in flight have completed or timed out. A transaction that timed out can still be
+    /// applied later, if its conditions still hold.
     pub async fn stop(self) {
         self.drain.cancel();
         let _ = timeout(DRAIN_TIMEOUT, self.drained.cancelled()).await;

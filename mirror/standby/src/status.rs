@@ -1,4 +1,6 @@
-//! The status of a mirror, for `meridian status --details`, metrics and `/readyz`.
+//! The status of a mirror, which replicates the home into a standby: its state, its lag and its last verification.
+//!
+//! `meridian status --details`, the metrics and `/readyz` all use this status.
 
 pub(crate) mod tracker;
 

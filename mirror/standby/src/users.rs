@@ -1,4 +1,8 @@
-//! Reads a cluster's users with their password hashes, and copies them to a standby (decision 0020).
+//! Reads a cluster's etcd users with their password hashes, and copies them to a standby (decision 0020).
+//!
+//! Users, roles and permissions are not in the revision log, and only a snapshot contains the hashes of passwords. So a
+//! [`UserStore`] caches the users, polls etcd's auth revision, and downloads a snapshot only after a change that the cache has not
+//! seen. To copy, it compares the standby's users with the home's, and applies the difference through etcd's API.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +23,7 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a snapshot, as a multiple of its duration. etcd spends at most a fifth of its time on them.
+/// The pause after a snapshot, as a multiple of the snapshot's duration. etcd then spends at most a fifth of its time on snapshots.
 const SNAPSHOT_PAUSE_FACTOR: u32 = 4;
 const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -63,12 +67,12 @@ impl From<CallError> for UsersError {
 /// The users of one cluster.
 pub struct UserStore {
     cluster: Cluster,
-    /// The earliest time for the next snapshot. Locked during one.
+    /// The earliest time for the next snapshot. Locked while a snapshot is being read.
     next_snapshot: Mutex<Instant>,
 }
 
 impl UserStore {
-    /// Keeps the users in [`Cluster::users`].
+    /// Creates the store of `cluster`. It caches the users in [`Cluster::users`].
     pub fn new(cluster: Cluster) -> Self {
         Self {
             cluster,
@@ -105,8 +109,10 @@ impl UserStore {
         Ok((known.version, known.users.ok_or(UsersError::Changed)?))
     }
 
-    /// Gives the cluster the home's users, for as long as `is_standby`. A change that etcd rejects, or that would
-    /// lock this node out, does not hold back the others.
+    /// Gives the cluster the home's users. Stops as soon as `is_standby` returns false.
+    ///
+    /// A change that etcd rejects as invalid, or that would lock this node out, is skipped and reported as an error. The other
+    /// changes are still made.
     pub async fn copy(
         &self,
         (version, home): (AuthVersion, &Users),
@@ -120,8 +126,8 @@ impl UserStore {
             changes.retain(|change| !is_risky(change));
             problem = Some(UsersError::LocksOut);
         }
-        // etcd rejects a JWT that is older than its auth revision. With a lower revision than the home's, the
-        // standby would accept one that a change has invalidated.
+        // Raise the standby's auth revision to the home's, by adding and deleting a role. etcd rejects a JWT that is older than its
+        // auth revision, so with a lower revision the standby would accept a JWT that a change has invalidated.
         if version.enabled && !changes.is_empty() {
             let reached = cluster.users().known().version.revision + changes.len() as u64;
             let added = changes.iter();
@@ -148,7 +154,7 @@ impl UserStore {
                     problem = problem.or(Some(error.into()))
                 }
                 Err(error) => {
-                    // "Exists" or "not found".
+                    // "Exists" or "not found" means that the cached users are wrong, so read them again.
                     if error.code == Code::FailedPrecondition {
                         cluster.users().discard();
                     }

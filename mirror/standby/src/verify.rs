@@ -1,6 +1,12 @@
-//! Compares a standby with its home while writes continue.
+//! Compares all keys of a standby with those of its home, while writes continue. It writes nothing.
 //!
-//! Both clusters are read in key order, each at one fixed revision. Nothing is written.
+//! 1. Choose the revisions at which both clusters must be equal. In parity mode, that is the standby's current revision on both. In
+//!    logical mode, the mirror's checkpoint names both revisions.
+//! 2. Read both clusters in key order, each at its fixed revision, and compare the keys in pairs.
+//! 3. If either cluster compacts its revision meanwhile, start again at newer revisions.
+//! 4. Compare the users and roles.
+//!
+//! etcd's own hash cannot be used instead, because the mirror's guard key exists only on the standby.
 
 mod auth;
 mod progress;
@@ -33,10 +39,10 @@ use crate::{
     status::tracker::Mode,
 };
 
-/// A verification starts over when its revision is compacted.
+/// The most attempts. A verification starts over when its revision is compacted.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// Long enough for an election or the restart of a member.
+/// The timeout for one page of keys. Long enough for an election or the restart of a member.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum time to wait for a logical mirror to finish a revision that it had to split.
@@ -51,7 +57,7 @@ pub enum Subject {
     Logical {
         /// The mirror's name.
         name: String,
-        /// Its rules.
+        /// The mirror's rules.
         rules: Arc<Rules>,
     },
 }
@@ -183,7 +189,8 @@ async fn compare_at(
         scan(Side::Standby, standby, rules, at.standby),
         move |side, key| match rules {
             Some(rules) => rules.home_key(side, key),
-            None => (key != GUARD && key != PROMOTION).then(|| key.to_vec()),
+            None if key == GUARD || key == PROMOTION => None,
+            None => Some(key.to_vec()),
         },
     );
     let mut builder = ReportBuilder::new(mode, options.listed_max);
@@ -234,7 +241,7 @@ struct Revisions {
 }
 
 impl Revisions {
-    /// Reads the standby first, so that a healthy one never appears to be ahead of the home.
+    /// Determines the revisions. It reads the standby first, so that a healthy standby never appears to be ahead of the home.
     async fn read(
         home: &Cluster,
         standby: &Cluster,
@@ -280,7 +287,8 @@ async fn checkpoint_revisions(
         let revisions = (Revision::new(state.home_revision), stored.mod_revision());
         match state.phase {
             Phase::Copying => Err(unusable("it is still copying. Try again later")),
-            Phase::Following => Ok((state.part == 0).then_some(revisions)),
+            Phase::Following if state.part == 0 => Ok(Some(revisions)),
+            Phase::Following => Ok(None),
         }
     };
     let retry = Retry::POLL.timeout(SPLIT_REVISION_TIMEOUT);

@@ -1,4 +1,6 @@
-//! Adds a format version to the files that store the results of verifications.
+//! Reads and writes JSON files with a format version, such as the saved result of a verification.
+//!
+//! A file with another version is rejected, so that no release misreads the file of another release.
 
 use serde::{Serialize, de::DeserializeOwned, de::Error as _};
 use serde_json::{Error, Value};
@@ -12,7 +14,7 @@ pub fn encode(contents: &impl Serialize) -> Result<String, Error> {
     Ok(format!("{document:#}\n"))
 }
 
-/// Rejects other versions.
+/// Decodes what [`encode`] has written. Fails if the file has another version.
 pub fn decode<T: DeserializeOwned>(reader: impl std::io::Read) -> Result<T, Error> {
     let document: Value = serde_json::from_reader(reader)?;
     match &document["v"] {

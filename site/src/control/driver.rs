@@ -1,7 +1,16 @@
-//! Feeds events to the state machine and performs its commands.
+//! The driver: the task that runs the site's role machine on the elected hub.
 //!
-//! The driver never waits for I/O. Each slow command runs as a task that sends its result back as an
-//! [`Input`].
+//! `role::machine` decides whether the site is the home or a standby, but performs no I/O. The driver repeats three steps:
+//!
+//! 1. Receive an [`Input`], such as a read of the topology record (the key that names the home), or an operator's move.
+//! 2. Apply the input to the machine as an event.
+//! 3. Perform the commands that the machine returns, and publish the new state for the site's status.
+//!
+//! The driver itself never waits for I/O, so it can demote the site while etcd or the disk hangs. Each slow command runs as a task
+//! that sends its result back as another input.
+//!
+//! In a switchover, the driver writes a *fence* (the record that pauses writes), starts a *drain* (which waits for the writes in
+//! flight and for the target), and writes the *hand-over* (the final record that names the next home).
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,14 +63,15 @@ fn damaged_state() -> String {
     )
 }
 
+/// Owns the role machine, and the state of the commands that are in progress.
 pub(crate) struct Driver {
     cx: Arc<Context>,
     machine: Machine,
     jobs: watch::Sender<Job>,
 
-    /// The mirror's guard at the last read.
+    /// The mirror's guard key as it was at the last read. A takeover compares it, to detect a late transaction of the mirror.
     guard: Option<Guard>,
-    /// Dropping this stops the drain and resumes writes.
+    /// The running drain and its pause of writes. Dropping this value stops the drain and resumes writes.
     drain: Option<(DropGuard, Arc<WritePause>)>,
     drain_number: u64,
     /// Locked while a re-signed record is being saved, so that saves do not accumulate on a hung disk.
@@ -110,10 +120,14 @@ impl Driver {
         loop {
             self.publish();
             let deadline = self.active_move().map(|active| active.deadline);
-            let pause_ends = self.pause_ends().filter(|_| self.machine.is_fencing());
+            let pause_ends = if self.machine.is_fencing() {
+                self.pause_ends()
+            } else {
+                None
+            };
             tokio::select! {
                 Some(input) = inputs.recv() => self.handle(input),
-                // The drain has the same deadline, but does not run while the fence is being written.
+                // The drain task enforces the same deadline, but it starts only after the fence is written.
                 () = sleep_until_deadline(pause_ends) => {
                     self.record_failure("this site's etcd did not store the fence within the pause");
                     self.apply(Event::SwitchoverAborted);
@@ -150,7 +164,8 @@ impl Driver {
         }
     }
 
-    /// After a certificate rotation, the home signs its record again and every site stores it.
+    /// Renews the record's signature after a certificate rotation. The home signs its record again, and every site saves the newer
+    /// record in its state file.
     fn refresh_signature(&mut self) {
         let Some(record) = self.cx.role().record().cloned() else {
             return;
@@ -174,6 +189,7 @@ impl Driver {
         }
     }
 
+    /// Clears the record's list of removed sites, once the arbiter can no longer name any of them as the standby in sync.
     fn forget_removed_sites(&mut self) {
         let record = self.machine.record();
         if record.is_some_and(|record| !record.leaving_sites.is_empty())
@@ -183,7 +199,8 @@ impl Driver {
         }
     }
 
-    /// The home writes the hubs' addresses into its record. That fails during a move, so it is repeated.
+    /// Passes the hubs' current addresses to the machine, so that the home writes them into its record. The machine cannot write
+    /// them during a move, so the driver calls this function periodically.
     fn update_hubs(&mut self) {
         let sites = &self.cx.parts.config.sites;
         if self.machine.lacks_hubs(sites) {
@@ -221,6 +238,7 @@ impl Driver {
         let stage = self.machine.stage();
         let record = self.machine.record().cloned();
         let commands = self.machine.apply(event);
+        // The arbiter client must have the new role before a command lets the hub serve in that role.
         self.cx.arbiter.set_role(&self.machine);
         for command in commands {
             self.perform(command);
@@ -242,7 +260,7 @@ impl Driver {
             .set_standby_id(local.cluster_id);
         self.guard = Some(local.guard);
         self.apply(Event::Read(local.record, local.revision));
-        // Two sites may query each other at startup, so each must respond before it has a role.
+        // Two sites may query each other at startup, so each site must report its record before it has a role.
         if let (Stage::QueryingPeers, Some(record)) = (self.machine.stage(), self.machine.record())
         {
             self.cx.parts.host.observe_topology(record);
@@ -274,7 +292,7 @@ impl Driver {
         let is_switchover = self.machine.stage() == Stage::Draining;
         match event {
             DrainEvent::Drained(at) => {
-                if let Some(active) = self.active_move().filter(|_| is_switchover) {
+                if is_switchover && let Some(active) = self.active_move() {
                     active.report_drained(at, waiting);
                 }
                 self.apply(Event::Drained(at));
@@ -287,6 +305,7 @@ impl Driver {
         }
     }
 
+    /// Starts a move that has passed its checks, unless the site's state has changed since.
     fn start_move(&mut self, mut checked: Move) {
         let to = checked.status.to.clone();
         let id = checked.status.id.clone();
@@ -338,6 +357,7 @@ impl Driver {
         }
     }
 
+    /// Records in the state file that the site has finished its promotion in the current epoch.
     fn save_promoted_epoch(&self) {
         let (Stage::Promoting, Some(record)) = (self.machine.stage(), self.machine.record()) else {
             return;
@@ -359,21 +379,23 @@ impl Driver {
         });
     }
 
+    /// Signs and writes `record` in a task, if the stored record still has the mod revision `expect`.
     fn write(&mut self, record: Topology, expect: Revision, takes_over: bool) {
         let cx = self.cx.clone();
-        let guard = self.guard.clone().filter(|_| takes_over);
+        let guard = if takes_over { self.guard.clone() } else { None };
         if takes_over {
             *cx.started_epoch.lock() = Some(record.epoch());
         }
         let retry_delay = self.write_backoff.next();
         let is_open = record.phase == Phase::Open;
-        // A takeover lifts the lockout of direct clients later, after its promotion.
+        // Clients that use etcd directly get write access again when this site writes an open record as the home. After a takeover
+        // they get it later, at the end of the promotion.
         let unlocks = is_open && !takes_over && record.home == cx.parts.config.region;
         if unlocks {
             cx.lockout.allow_unlock();
         }
         // A fence or hand-over that has not been sent by the end of the pause is never sent.
-        let deadline = self.pause_ends().filter(|_| !is_open);
+        let deadline = if is_open { None } else { self.pause_ends() };
         self.cx.tasks.spawn("write", async move {
             let cluster = &cx.local.cluster;
             let config = &cx.parts.config;
@@ -381,7 +403,8 @@ impl Driver {
                 let trust = &config.trust;
                 let region = &config.region;
                 let signed = record::sign(cluster, trust, region, record, expect, takes_over).await;
-                // A slow etcd confirms the election only now and then, which must not end the move away from it.
+                // With a slow etcd, the election is valid only intermittently. Wait for the next confirmation instead of failing,
+                // so that the home can still move away from a slow cluster.
                 while deadline.is_some() && !cx.tenure.may_send(config.timeouts.send_grace) {
                     sleep(ELECTION_CHECK_INTERVAL).await;
                 }
@@ -412,6 +435,7 @@ impl Driver {
         });
     }
 
+    /// Saves `record` in the state file, and retries until that succeeds. The site does not lead before its epoch is saved.
     fn persist(&self, record: Topology) {
         let cx = self.cx.clone();
         self.cx.tasks.spawn("persist", async move {
@@ -466,6 +490,7 @@ impl Driver {
         self.drain = Some((task.drop_guard(), pause));
     }
 
+    /// Copies the driver's state into the shared context, where the status and the checks before a move read it.
     fn publish(&self) {
         let stage = self.machine.stage();
         let epoch = self.machine.epoch();
@@ -481,9 +506,11 @@ impl Driver {
         if stage == Stage::QueryingPeers && self.cx.state.get().was_damaged {
             problem.get_or_insert_with(damaged_state);
         }
-        let stage_since = driver_state
-            .stage_since
-            .filter(|_| driver_state.stage == stage);
+        let stage_since = if driver_state.stage == stage {
+            driver_state.stage_since
+        } else {
+            None
+        };
         *driver_state = DriverState {
             stage,
             stage_since: stage_since.or_else(|| Some(tokio::time::Instant::now())),

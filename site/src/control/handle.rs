@@ -1,4 +1,10 @@
-//! The tasks that run while a hub is elected, and what the rest of the process can ask of them.
+//! Starts the tasks that run while a hub is elected, and lets the rest of the process make requests to them.
+//!
+//! Only one hub of a site, the elected hub, serves the site's etcd cluster or mirrors into it. When this hub wins the election,
+//! `supervisor` creates a [`SiteHandle`]. That starts the driver (which decides whether the site is the home), the mirror, the
+//! client of the arbiter, and the monitors. They all stop when the hub's tenure (its time as the elected hub) ends.
+//!
+//! Through the handle, operators start a switchover or a failover, and the hubs of other sites send their requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -67,7 +73,7 @@ pub enum MoveRequest {
     },
 }
 
-/// The driver of a site, on its elected hub.
+/// A handle to the tasks that run the site on its elected hub. It exists only while this hub is elected.
 #[derive(Clone)]
 pub struct SiteHandle {
     pub(crate) cx: Arc<Context>,
@@ -86,7 +92,7 @@ impl SiteHandle {
         let kept_lease = parts.kept_lease.lock().take();
         let state = state::StateFile::open(&config.state_dir)?;
         state.verify(&config.trust);
-        // The driver's own writes stop with the tenure, as those of clients do.
+        // The hub's own writes must not be sent after its election has ended, just like the writes of clients.
         let elected = tenure.clone();
         let grace = config.timeouts.send_grace;
         let send_by: Arc<dyn Fn() -> Deadline + Send + Sync> =
@@ -103,11 +109,11 @@ impl SiteHandle {
             failover_problem: Mutex::default(),
             tasks: tasks.clone(),
             copy_tasks: tasks.child_beside("copy", &parts.threads.replication),
-            lockout: lockout::Lockout::new(
-                config
-                    .lockout
-                    .then(|| local.cluster.with_users_of(&copy.cluster)),
-            ),
+            lockout: lockout::Lockout::new(if config.lockout {
+                Some(local.cluster.with_users_of(&copy.cluster))
+            } else {
+                None
+            }),
             verification: verification::LastVerification::open(&config.state_dir),
             read_requests: Notify::new(),
             driver_state: Mutex::new(DriverState {
@@ -198,7 +204,7 @@ impl SiteHandle {
         ] {
             tasks.spawn_until_stopped(name, task);
         }
-        // Hashing all values must delay neither the authority nor the mirror.
+        // A verification hashes all values. It runs on the clients' threads, so that it delays neither the election nor the mirror.
         let background = tasks.child_beside("verification", &cx.parts.threads.clients);
         background.spawn_until_stopped("verification", maintenance::verification::run(cx.clone()));
         Ok(Self { cx })
@@ -237,8 +243,10 @@ impl SiteHandle {
             }
             // `pause` is set only for a switchover.
             if let Some(pause) = pause {
+                // The previous elected hub may still send a write, and this hub cannot wait for that write when it drains.
                 sleep_until(cx.tenure.started + cx.parts.config.timeouts.late_write()).await;
-                // An error is ignored here: if etcd does not respond, writing the fence fails too.
+                // Remove a standby's marker lease that a client may have granted here. An error is ignored: if etcd does not
+                // respond, the switchover fails at its first write anyway.
                 let _ = record::with_timeout(leases::revoke_forged_marker(&cx.local.cluster)).await;
                 let to = report.status.to.clone();
                 let (leases, compacted) = tokio::join!(
@@ -264,12 +272,12 @@ impl SiteHandle {
         progress
     }
 
-    /// Moves the home from this site to the region `to`. The error says why it has not moved.
+    /// Moves the home from this site to the region `to`. The error explains why the home has not moved.
     pub async fn switch_over(&self, to: &str) -> Result<(), String> {
         self.switch_over_within(to, None).await
     }
 
-    /// Like [`Self::switch_over`], with another limit for the pause of writes.
+    /// Like [`Self::switch_over`], but `max_pause` overrides how long writes may be paused.
     pub(crate) async fn switch_over_within(
         &self,
         to: &str,
@@ -291,14 +299,18 @@ impl SiteHandle {
         }
     }
 
-    /// Responds to a hub of `region`. `None` declines the request.
+    /// Responds to a request from a hub of the site in `region`. `None` declines the request.
     pub(crate) async fn respond(&self, region: &str, request: PeerRequest) -> Option<Bytes> {
         let cx = &self.cx;
         match request {
             PeerRequest::Heartbeat(heartbeat) => {
                 cx.parts.config.sites.get(region)?;
                 let promise = cx.arbiter.answer_heartbeat(heartbeat)?;
-                cx.tenure.is_exclusive().then(|| peers::encode(&promise))
+                // The promise not to take over binds the whole site, so only a hub that is still elected may give it.
+                if !cx.tenure.is_exclusive() {
+                    return None;
+                }
+                Some(peers::encode(&promise))
             }
             PeerRequest::Lease {
                 id,
@@ -308,16 +320,14 @@ impl SiteHandle {
             } => {
                 let (change, at) = PeerRequest::lease(id, ttl, epoch, revision);
                 let leases = cx.mirror.lock().leases.clone()?;
-                leases
-                    .apply_change(change, at)
-                    .await
-                    .then(|| peers::encode(&()))
+                let is_stored = leases.apply_change(change, at).await;
+                is_stored.then(|| peers::encode(&()))
             }
             PeerRequest::CopyLeases => {
                 cx.role().record().filter(|record| record.home == region)?;
                 let leases = cx.mirror.lock().leases.clone()?;
-                leases.copy_all().await.then_some(())?;
-                Some(peers::encode(&()))
+                let is_copied = leases.copy_all().await;
+                is_copied.then(|| peers::encode(&()))
             }
             PeerRequest::Compact { epoch, revision } if users::is_from_home(cx, region, epoch) => {
                 let is_compacted = moves::compaction::apply(cx, Revision::new(revision)).await;
@@ -366,13 +376,14 @@ impl SiteHandle {
         self.cx.driver_state.lock().stage
     }
 
-    /// Whether no other hub of the site is elected at this instant. While etcd is down this is false, but the
-    /// driver keeps running.
+    /// Whether this hub is certainly the site's only elected hub at this instant. The result is false while etcd is down, although
+    /// the hub's tasks keep running.
     pub fn is_exclusive(&self) -> bool {
         self.cx.tenure.is_exclusive()
     }
 
-    /// Returns the two sides of a verification and the tracker for its result, if a mirror is running.
+    /// Returns what a verification needs: the home, this site's cluster, and the tracker for the result. Returns `None` unless a
+    /// mirror is running.
     pub fn verification_inputs(&self) -> Option<(Source, Standby, StatusTracker)> {
         self.cx.tracker()?;
         let tracker = self.cx.verification.tracker.clone();

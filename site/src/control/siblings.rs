@@ -1,4 +1,15 @@
-//! Exchanges reports with the site's other hubs. The election itself runs through etcd.
+//! Exchanges reports with the *siblings*: the other hubs of the same site.
+//!
+//! Each hub connects to every sibling, and receives a report from it twice a second and after each change. The reports serve these
+//! purposes:
+//!
+//! - The elected hub sends the site's status, so that every hub can show it.
+//! - The elected hub sends its state directory, so that a successor starts with the latest epoch.
+//! - Every hub reports whether it is stopping, slow or short of memory.
+//! - A hub detects that a running sibling has the same name, and exits if it started later.
+//!
+//! The reports elect no hub. The election runs through etcd (`role::election`), and only uses the reports as hints, for example to
+//! replace a hub sooner when its process has ended.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,11 +51,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Long enough to transfer the largest state file.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most addresses that a hub takes from the topology record, in addition to the configured addresses.
 const RECORDED_ADDRESSES_MAX: usize = 8;
 
-/// When a report of the elected hub is this late, its machine is probed.
+/// When a report of the elected hub is this late, this hub checks whether the elected hub's process still exists.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
-/// How long a host may take to accept a connection. Its kernel does that, however busy the hub is.
+/// How long a machine may take to accept a connection. The kernel accepts it, however busy the hub is.
 const HOST_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Returns whether a hub's process exists at an address, however slow it is.
@@ -52,29 +64,30 @@ pub type HostProbe = Box<dyn Fn(String) -> BoxFuture<'static, bool> + Send + Syn
 
 pub(crate) const REPORTS_REQUEST: &str = "reports";
 
+/// What every hub reports about itself.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 struct HubState {
     /// When the hub passed its checks at startup.
     started: Option<SystemTime>,
-    /// The site has asked the other sites for a newer epoch, so the next elected hub need not wait for them.
+    /// Whether a hub of this site has asked the other sites for a newer epoch. The next elected hub then need not wait for them.
     has_queried_sites: bool,
     is_stopping: bool,
     limits: Limits,
 }
 
-/// The limits of a machine, or of a site, that have been reached.
+/// The resource limits that a machine, or a whole site, has reached.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Limits {
-    /// Slow disks delay its writes.
+    /// A slow disk delays writes.
     pub(crate) is_slow: bool,
-    /// The keys nearly fill its memory.
+    /// The keys nearly fill the memory.
     pub(crate) lacks_memory: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 struct SiblingReport {
     hub: HubState,
-    /// Present while the hub is elected.
+    /// The site's status, if the reporting hub is elected.
     site: Option<SiteStatus>,
     reach: Reach,
     #[serde(default)]
@@ -87,29 +100,30 @@ struct SiblingReport {
 enum AddressState {
     Unreachable,
     Own,
-    /// Another hub, and its report while it responds.
+    /// The address belongs to another hub. The report is present while that hub responds.
     Other(Sibling, Option<Box<SiblingReport>>),
 }
 
-/// This hub among the hubs of its site.
+/// This hub's view of the other hubs of its site, and the state that it reports to them.
 pub(crate) struct Siblings {
     parts: Arc<Parts>,
     addresses: watch::Sender<BTreeMap<String, AddressState>>,
-    /// Why this process must exit.
+    /// Set when a hub that started earlier has the same name. This process must then exit with that message.
     conflict: watch::Sender<Option<String>>,
     own: Mutex<HubState>,
-    /// Present while this hub is elected.
+    /// The handle to the site's tasks, while this hub is elected.
     driver: Mutex<Option<SiteHandle>>,
     /// Why this hub cannot take part in the election.
     pub(crate) election_problem: Mutex<Option<String>>,
-    /// The addresses whose last report has said that the hub is stopping. Its etcd may still run when it no longer responds.
+    /// The addresses of the hubs whose last report said that they are stopping. An address stays here after its hub no longer
+    /// responds, because that machine's etcd may still run.
     stopping: Mutex<BTreeSet<String>>,
     pub(crate) host_probe: OnceLock<HostProbe>,
-    /// Whether another hub should be elected, because this machine is slow and the site is not.
+    /// Whether another hub should be elected, because this machine is slow and the site can work without it.
     pub(crate) prefers_others: AtomicBool,
     /// Whether another hub should be elected, because this machine's etcd member is restarting.
     pub(crate) is_member_restarting: AtomicBool,
-    /// How many attempts to take this machine, the site's only one, out of the installation are in progress.
+    /// The number of running attempts to remove this machine from the installation, if it is the site's only machine.
     pub(crate) departures: AtomicUsize,
     /// Asks this hub to resign once.
     pub(crate) must_resign: AtomicBool,
@@ -204,7 +218,7 @@ impl Siblings {
         self.own.lock().is_stopping
     }
 
-    /// Whether hubs are stopping, or have stopped, without which the site cannot work.
+    /// Whether so many hubs are stopping, or have stopped, that the site cannot work.
     pub(crate) fn is_site_stopping(&self) -> bool {
         if self.departures.load(Relaxed) > 0 {
             return true;
@@ -213,12 +227,14 @@ impl Siblings {
         if !is_stopping && self.stopping.lock().is_empty() {
             return false;
         }
-        let others = self.responding(|_, report| (!report.hub.is_stopping).then_some(()));
-        let staying = others.len() + usize::from(!is_stopping);
+        let others = self.responding(|_, report| Some(report.hub.is_stopping));
+        let others_staying = others.iter().filter(|stops| !**stops).count();
+        let staying = others_staying + usize::from(!is_stopping);
         !self.parts.config.can_work_with(staying)
     }
 
-    /// Sets the limits of this machine, and returns those of the site. It is slow if it needs a machine that is.
+    /// Sets the limits that this machine has reached, and returns the limits of the whole site. The site is slow if it cannot work
+    /// without a slow machine.
     pub(crate) fn share_limits(&self, own: Limits) -> Limits {
         self.own.lock().limits = own;
         let mut all = self.responding(|_, report| Some(report.hub.limits));
@@ -230,20 +246,21 @@ impl Siblings {
         }
     }
 
-    /// Notes whether this hub `has_queried` the other sites. Returns whether any hub of the site has.
+    /// Records whether the other sites were asked for a newer epoch. Returns whether any hub of this site has asked them.
     pub(crate) fn note_queried(&self, has_queried: bool) -> bool {
         let own = &mut self.own.lock().has_queried_sites;
         *own |= has_queried;
         *own
     }
 
-    /// The nodes that reach the elected hub. None, if this hub does not reach it either.
+    /// Returns how many nodes reach the elected hub. The count is zero if this hub does not reach the elected hub either.
     pub(crate) fn elected_reach(&self) -> Reach {
         self.responding(|_, report| report.site.as_ref().map(|_| report.reach))
             .pop()
             .unwrap_or_default()
     }
 
+    /// Applies `select` to each sibling that responds and to its last report, and collects the results.
     fn responding<T>(&self, select: impl Fn(&Sibling, &SiblingReport) -> Option<T>) -> Vec<T> {
         let select = |address: &AddressState| match address {
             AddressState::Other(sibling, Some(report)) => select(sibling, report),
@@ -256,12 +273,13 @@ impl Siblings {
             .collect()
     }
 
-    /// Returns when the last hub that has ended without resigning reported that it was elected.
+    /// If an elected hub's process has ended without resigning, returns when that hub last reported that it was elected.
     pub(crate) fn gone_hub(&self) -> Option<Instant> {
         *self.gone_hub.lock()
     }
 
-    /// Returns when the hub at `address` has ended. Its last report has just arrived, and the caller waits for the next one.
+    /// Completes when the process of the hub at `address` has ended. Call this right after a report has arrived: the check starts
+    /// only when the next report is overdue.
     async fn wait_until_gone(&self, address: &str) {
         let Some(probe) = self.host_probe.get() else {
             return std::future::pending().await;
@@ -273,7 +291,7 @@ impl Siblings {
         }
     }
 
-    /// The elected hub, if that is another one and it responds.
+    /// Returns the elected hub and the status that it has reported, if it is another hub and it responds.
     pub(crate) fn elected(&self) -> Option<(Sibling, SiteStatus)> {
         self.responding(|sibling, report| Some((sibling.clone(), report.site.clone()?)))
             .pop()
@@ -316,8 +334,8 @@ impl Siblings {
         election.into_iter().chain(down).collect()
     }
 
-    /// The configured addresses that do not respond. `None` if all respond, or if the only one that does not
-    /// may be this hub's own address.
+    /// Returns the configured addresses that do not respond. Returns `None` if all respond, or if the only silent address may be
+    /// this hub's own.
     pub(crate) fn unresponsive(&self) -> Option<Vec<String>> {
         let addresses = self.addresses.borrow();
         let is_down = |address: &&String| {
@@ -331,10 +349,11 @@ impl Siblings {
         let has_own = addresses
             .values()
             .any(|found| matches!(found, AddressState::Own));
-        (down.len() > usize::from(!has_own)).then_some(down)
+        let is_sibling_down = down.len() > usize::from(!has_own);
+        is_sibling_down.then_some(down)
     }
 
-    /// Returns the reports for one sibling.
+    /// Returns the endless stream of this hub's reports to one sibling, as lines of JSON.
     pub(crate) fn reports(self: Arc<Self>) -> BoxStream<'static, String> {
         let reporter = Reporter {
             siblings: self,
@@ -347,6 +366,7 @@ impl Siblings {
         .boxed()
     }
 
+    /// Receives reports from `address`, and reconnects after a failure. Stops dialling if the address is this hub's own.
     async fn monitor(self: Arc<Self>, address: String) {
         loop {
             let connect = self
@@ -401,24 +421,24 @@ impl Siblings {
             } else {
                 self.stopping.lock().remove(address)
             };
-            elected_at = report.site.is_some().then(Instant::now);
-            // Other nodes identify a hub by its name, so the one that started later exits.
+            elected_at = report.site.as_ref().map(|_| Instant::now());
+            // Other nodes identify a hub by its name. If two hubs have the same name, the hub that started later exits.
             let started = self.own.lock().started;
             if sibling.name().name == self.parts.config.name
                 && report
                     .hub
                     .started
-                    .is_some_and(|other| started.is_none_or(|own| other < own))
+                    .is_some_and(|theirs| started.is_none_or(|own| theirs < own))
             {
                 let name = sibling.name();
                 self.conflict.send_replace(Some(format!("site {} already has a hub {} at {address}. Give each hub its own node.name and certificate", name.region, name.name)));
             }
             self.parts.pause.merge(report.pause);
-            unsaved = report
-                .state
-                .take()
-                .or(unsaved)
-                .filter(|_| report.site.is_some());
+            unsaved = report.state.take().or(unsaved);
+            // Only the state of a hub that is still elected may be stored.
+            if report.site.is_none() {
+                unsaved = None;
+            }
             if let Ok(_lock) = self.state_lock.try_lock()
                 && let Some(state) = unsaved.clone()
             {
@@ -447,13 +467,14 @@ impl Siblings {
 /// Produces the reports for one sibling.
 struct Reporter {
     siblings: Arc<Siblings>,
-    /// When the last report was sent, with whether this hub was elected.
+    /// When the last report was sent, the state that it contained, and whether this hub was elected.
     last: Option<(Instant, (HubState, bool))>,
     /// The fingerprint of the state that this hub has last sent since its election.
     sent_state: Option<[u64; 2]>,
 }
 
 impl Reporter {
+    /// Waits until something has changed or a periodic report is due, and returns the report.
     async fn next(&mut self) -> String {
         let Siblings {
             own,
@@ -475,7 +496,7 @@ impl Reporter {
                 && current != self.sent_state
             {
                 state = dir.export().await.ok();
-                self.sent_state = current.filter(|_| state.is_some());
+                self.sent_state = if state.is_some() { current } else { None };
             }
             if state.is_some()
                 || self.last.is_none_or(|(time, sent)| {

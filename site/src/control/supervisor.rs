@@ -1,4 +1,14 @@
-//! Takes part in the hub election, and runs the site's driver while this hub is elected.
+//! Takes part in the election among a site's hubs, and runs the site's tasks while this hub is elected.
+//!
+//! Every hub runs one supervisor. Each round of its loop performs one step of `role::election`, and acts on the result:
+//!
+//! - If this hub is elected, the supervisor extends its *tenure*, the period in which the hub may act for the site. At the start of
+//!   a tenure it starts the *driver*: the tasks that serve the cluster or mirror into it (`control::handle`).
+//! - If this hub has lost the election, the supervisor stops the driver.
+//! - If another hub is elected, this hub forwards its calls to that hub.
+//!
+//! A hub must stop serving before it resigns, because a successor then starts without waiting. The supervisor also restarts the
+//! driver when a site or the arbiter is added or removed.
 
 use std::{
     convert::Infallible,
@@ -42,9 +52,9 @@ pub(crate) struct Supervisor {
     driver: Option<(TenureHandle, TaskGroup, OwnedMutexGuard<()>)>,
     /// The last epoch that this hub has applied while it was not elected.
     epoch: Epoch,
-    /// When this hub last replaced one that nodes could not reach.
+    /// When this hub last replaced an elected hub that nodes could not reach.
     deposed: Option<Instant>,
-    /// Holds back new writes before the sites change, at most until this time.
+    /// Pauses new writes while a change of the sites waits for the writes in flight, and the time when that wait ends.
     pause: Option<(WritePause, Instant)>,
 }
 
@@ -87,7 +97,7 @@ impl Supervisor {
                 || self.siblings.is_member_restarting.load(Relaxed);
             let candidacy = Candidacy {
                 delay: if goes_last {
-                    // A hub that stays, and has a fast disk, goes first.
+                    // Let other hubs claim the election first. This hub is stopping, has a slow disk, or restarts its etcd member.
                     self.timeouts.election_interval * 2
                 } else {
                     Duration::ZERO
@@ -95,7 +105,7 @@ impl Supervisor {
                 // If etcd is too full to hold an election, the hub with the lowest instance id serves.
                 is_fallback: others
                     .iter()
-                    .all(|other| *other > self.parts.hub.instance()),
+                    .all(|sibling| *sibling > self.parts.hub.instance()),
                 deposes: self.should_depose(),
                 ..Candidacy::default()
             };
@@ -122,7 +132,8 @@ impl Supervisor {
             }
             let role = self.election.role();
             if role != ElectionRole::Elected {
-                // Another hub may acknowledge writes that this one has not read.
+                // Another hub may now acknowledge writes that this hub has not read, so the results that were kept for a restart of
+                // the driver are no longer valid.
                 *self.parts.kept_history.lock() = None;
                 *self.parts.kept_lease.lock() = None;
             }
@@ -136,7 +147,8 @@ impl Supervisor {
                 Err(error) if self.driver.is_none() => {
                     Some(format!("a request to this site's etcd failed: {error}"))
                 }
-                _ => (role == ElectionRole::Fallback).then(|| ETCD_FULL_PROBLEM.to_owned()),
+                _ if role == ElectionRole::Fallback => Some(ETCD_FULL_PROBLEM.to_owned()),
+                _ => None,
             });
             if let Some(valid_until) = self.election.valid_until() {
                 if candidacy.deposes {
@@ -159,7 +171,8 @@ impl Supervisor {
         if self.parts.next_config.lock().is_none() {
             return;
         }
-        // Writes in flight may wait for a standby that restarts its own driver. The election continues meanwhile.
+        // Writes in flight may be waiting for a standby that restarts its own driver. Return instead of waiting here, so that this
+        // hub keeps renewing its election.
         let limit = Instant::now() + self.timeouts.standby_timeout * 2;
         let (pause, limit) = self
             .pause
@@ -175,7 +188,7 @@ impl Supervisor {
         let was_elected = self.drain_driver().await;
         *self.parts.kept_history.lock() = history;
         *self.parts.kept_lease.lock() = policy.map(|(epoch, policy)| (epoch, policy.lease));
-        // The lock is held to the end, so that this cannot overwrite a later change of addresses.
+        // Hold the lock to the end of the function. Otherwise this configuration could overwrite a later change of addresses.
         let mut next = self.parts.next_config.lock();
         let Some((config, arbiter)) = next.take() else {
             return;
@@ -195,7 +208,7 @@ impl Supervisor {
         self.siblings.connect_new();
     }
 
-    /// Whether the home's elected hub reaches etcd, but fewer nodes reach it than are stranded at this one.
+    /// Whether this hub should replace the home's elected hub, because more nodes reach only this hub than reach the elected hub.
     fn should_depose(&self) -> bool {
         planted!(KeepsUnreachableHub, return false);
         let is_home = self
@@ -220,7 +233,7 @@ impl Supervisor {
         *current = problem;
     }
 
-    /// Extends the tenure, or begins one and starts the driver.
+    /// Extends this hub's tenure until `valid_until`. If the hub has only just been elected, begins a tenure and starts the driver.
     async fn lead(&mut self, valid_until: Deadline) -> Result<(), StateError> {
         let parts = &self.parts;
         let siblings = &self.siblings;
@@ -250,7 +263,7 @@ impl Supervisor {
         }
         let lock = siblings.state_lock.clone().lock_owned().await;
         tracing::info!("hub elected");
-        // Earlier hubs wrote the revisions up to here.
+        // Earlier hubs wrote the revisions up to here, so the audit must not count them as writes that bypassed the hub.
         parts.audit.restart(self.election.revision());
         let tenure = parts.authority.elect();
         let tasks = self.tasks.child("driver");
@@ -265,7 +278,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Forwards calls to another hub, and keeps the label of this hub's log and its state file in the newest epoch.
+    /// Makes this hub forward its calls to the elected hub. Also labels this hub's log with the newest epoch, and saves that epoch
+    /// in the state file.
     async fn follow_other_hub(&mut self) {
         self.parts
             .authority
@@ -288,7 +302,7 @@ impl Supervisor {
         self.election.resign().await;
     }
 
-    /// Waits for the writes in flight and stops the driver. Returns whether one was running.
+    /// Waits briefly for the writes in flight, and stops the driver. Returns whether a driver was running.
     async fn drain_driver(&mut self) -> bool {
         let is_running = self.driver.is_some();
         if is_running {
@@ -301,6 +315,7 @@ impl Supervisor {
         is_running
     }
 
+    /// Ends the tenure first, so that the hub no longer serves while the driver's tasks stop.
     async fn stop_driver(&mut self) {
         self.parts
             .authority
@@ -328,8 +343,8 @@ async fn forward_once_another_is_elected(parts: &Parts, siblings: &Siblings) -> 
 
 /// Completes when this hub cannot reach etcd and another hub may have replaced it.
 ///
-/// The hub must then resign, so that its nodes connect to the successor. If etcd is down for all hubs,
-/// it keeps its role and still serves snapshots and maintenance calls.
+/// This hub must then resign, so that its nodes connect to the successor. If etcd is down for all hubs, this hub keeps its role and
+/// still serves snapshots and maintenance calls.
 async fn wait_until_cut_off(
     siblings: Arc<Siblings>,
     timeouts: Timeouts,

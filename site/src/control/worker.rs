@@ -1,6 +1,11 @@
-//! Runs the mirror into the site's cluster, or promotes that cluster.
+//! The task that runs the mirror on a standby, and promotes the cluster when the site becomes the home.
 //!
-//! One task does both, so they never overlap. It never mirrors into a cluster that has diverged.
+//! The mirror replays the home's revisions into this site's etcd. A promotion removes what marks the cluster as a standby: the
+//! *marker* (a reserved lease without keys) and the lockout of clients that use etcd directly. The driver, which decides the site's
+//! role, chooses the work by sending a [`Job`]. One task performs all jobs, so a mirror and a promotion never overlap.
+//!
+//! The worker never mirrors into a cluster that has *diverged*, which means that it has revisions that the home lacks. The worker
+//! saves those revisions, the *lost tail*, to a file instead.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,7 +37,7 @@ use crate::{
     },
 };
 
-/// Enough to renew 100,000 leases.
+/// The timeout for one round of renewals. Enough for 100,000 leases.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const RENEW_INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -55,12 +60,12 @@ pub(crate) enum Job {
 
 struct Worker {
     cx: Arc<Context>,
-    /// The token stops the tasks that accompany the mirror.
+    /// The running mirror, and a token that stops the tasks that accompany it.
     mirror: Option<(Mirror, CancellationToken)>,
     /// The topology record used in the last check that found no divergence. `Some(None)` if that check
     /// ran before any record was known.
     checked_against: Option<Option<Box<Topology>>>,
-    /// The end of the lost tail file.
+    /// The position after the last revision that was saved to the lost tail's file.
     saved_tail: Option<Cursor>,
 }
 
@@ -81,7 +86,7 @@ pub(crate) async fn run(cx: Arc<Context>, mut jobs: watch::Receiver<Job>) {
         };
         worker.stop_mirror_for(&job).await;
         if is_done && worker.cx.divergence().is_some() {
-            // The operator may rebuild the cluster at any time.
+            // Repeat the check periodically, because the operator may rebuild the cluster at any time.
             let _ = timeout(DIVERGED_POLL_INTERVAL, jobs.changed()).await;
         } else if is_done && jobs.changed().await.is_err() {
             return;
@@ -90,6 +95,7 @@ pub(crate) async fn run(cx: Arc<Context>, mut jobs: watch::Receiver<Job>) {
 }
 
 impl Worker {
+    /// Stops the mirror if `job` requires that, if the cluster has diverged, or if a failover has happened since the last check.
     async fn stop_mirror_for(&mut self, job: &Job) {
         let has_diverged = self.cx.divergence().is_some();
         let may_run = match job {
@@ -138,7 +144,9 @@ impl Worker {
 
     fn set_problem(&self, problem: Option<String>) {
         let mut state = self.cx.mirror.lock();
-        if let Some(text) = problem.as_ref().filter(|_| state.problem != problem) {
+        if let Some(text) = &problem
+            && state.problem != problem
+        {
             tracing::warn!("{text}");
         }
         state.problem = problem;
@@ -197,10 +205,16 @@ impl Worker {
         cx.mirror.lock().leases = Some(mirror.lease_writer());
         let position = mirror.tracker().position();
         let helpers = self.cx.spawn("mirror-helpers", async move {
+            // A cluster without a marker was the home until now, and no mirror renews its leases yet.
+            let renewals = if has_marker {
+                None
+            } else {
+                Some(renew_until_mirrored(&cx.copy.cluster))
+            };
             tokio::join!(
                 report_position(position, &cx),
                 save_mismatch(&cx.state, || cx.mismatch()),
-                OptionFuture::from((!has_marker).then(|| renew_until_mirrored(&cx.copy.cluster))),
+                OptionFuture::from(renewals),
             );
         });
         self.mirror = Some((mirror, helpers));
@@ -214,8 +228,10 @@ async fn remove_marker(cluster: &Cluster) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Returns whether the cluster has a marker lease. Replaces that of a standalone mirror, whose hold is shorter.
-/// The mirror then records the original TTL of each older lease in an override.
+/// Returns whether the cluster has a marker lease, and makes an existing marker record the hold that sites use.
+///
+/// The hold is the extra TTL of each lease on a standby. A standalone mirror uses a shorter hold than a site. After the marker is
+/// replaced, the mirror records the original TTL of each older lease in a separate override lease.
 async fn update_marker(cluster: &Cluster) -> Result<bool, CallError> {
     let hold = leases::current_hold(cluster).await?;
     if hold.is_some_and(|hold| hold != Hold::EXTENDED) {
@@ -235,9 +251,10 @@ fn has_failed_over(since: Option<&Topology>, newest: Option<&Topology>) -> bool 
     epochs.any(|entry| entry.epoch > since && entry.lossy)
 }
 
-/// Renews the leases without an extended TTL at a former home, until the mirror takes over. It can do so
-/// only after the new home has responded. An expired lease would delete its keys only here, and the cluster would
-/// diverge.
+/// At a former home, renews the leases that etcd would expire, until the mirror takes that work over.
+///
+/// The mirror can take over only after the new home has responded. A lease that expired meanwhile would delete its keys only in
+/// this cluster, which would then diverge.
 async fn renew_until_mirrored(cluster: &Cluster) {
     let mut left = OVERLAPPING_RENEWALS;
     let mut known = None::<Vec<(LeaseId, i64)>>;
@@ -271,7 +288,8 @@ async fn renew_until_mirrored(cluster: &Cluster) {
     }
 }
 
-/// Updates the state file when a mismatch appears or disappears, but not when only its text changes.
+/// Records in the state file whether the mirror has found that the cluster is not a copy of the home. A change of only the reason's
+/// text causes no write.
 async fn save_mismatch(state: &StateFile, mismatch: impl Fn() -> Option<String>) {
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
     loop {
@@ -290,6 +308,7 @@ async fn save_mismatch(state: &StateFile, mismatch: impl Fn() -> Option<String>)
     }
 }
 
+/// Wakes the link to the home whenever the mirror advances, so that the new position is reported at once.
 async fn report_position(mut position: watch::Receiver<Revision>, cx: &Context) {
     while position.changed().await.is_ok() {
         cx.parts.node.mirror_advanced();

@@ -1,4 +1,13 @@
-//! Decides when to compact and defragment, without I/O or a clock.
+//! Decides when the elected hub compacts and defragments its site's etcd. It has no I/O and no clock.
+//!
+//! The *room* is the space between the live data and the quota, which the history can use. A compaction is due:
+//!
+//! - by age, when history is older than a day,
+//! - by size, when history uses half of the room,
+//! - by quota, when history uses three quarters of the room or etcd is full.
+//!
+//! The first two kinds keep the revisions that standbys and mirrors still need, and are skipped if an application compacts the
+//! cluster itself. A compaction by quota overrides both rules, because a full cluster stops all writes.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -9,10 +18,10 @@ use tokio::time::Instant;
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// After someone else's compaction, only a lack of space causes one for this long.
+/// After another client has compacted the cluster, the hub compacts only by quota for this long.
 const DEFERENCE: Duration = Duration::from_secs(48 * 3600);
 
-/// The delay after a compaction by size was not possible.
+/// The delay before the next attempt, if a compaction by size was not possible.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// etcd reports its quota since 3.6. Older members are assumed to have the default, or else the advised maximum.
@@ -51,6 +60,7 @@ impl Space {
             || (free >= self.file / 4 * 3 && free >= self.quota / 2)
     }
 
+    /// Whether at least a tenth of the quota is free.
     pub(super) fn has_room(self) -> bool {
         self.file <= self.quota / 10 * 9
     }
@@ -60,7 +70,8 @@ impl Space {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     Age(Revision),
-    /// Half of the room is used. The older half of the history up to `revision` goes, if no reader needs it.
+    /// Half of the room is used. The older half of the history up to `revision` is removed, except for the revisions after
+    /// `needed_after`.
     Size {
         revision: Revision,
         needed_after: Revision,
@@ -69,24 +80,25 @@ pub(super) enum Due {
     Quota(Revision),
 }
 
-/// The compactions of one cluster.
+/// Decides when to compact one cluster.
 #[derive(Default)]
 pub(super) struct Compactor {
-    /// The revision of each hour of [`RETENTION`], and of the previous call.
+    /// The cluster's revision at each hour of the last [`RETENTION`]. `previous` is the revision at the last call of [`Self::due`].
     samples: VecDeque<(Instant, Revision)>,
     previous: Revision,
     in_use: i64,
-    /// The least space in use since the last compaction by size. The room is what lies above it, so that a cluster
-    /// with much live data still keeps a history.
+    /// The least space in use since the last compaction by size or quota, as an estimate of the live data. The room is measured
+    /// from here, so that a cluster with much live data still keeps a history.
     floor: i64,
-    /// The last compaction that is known, whoever made it.
+    /// The revision of the last known compaction, whoever made it.
     compacted: Option<Revision>,
     deferred_until: Option<Instant>,
     next_attempt: Option<Instant>,
 }
 
 impl Compactor {
-    /// Notes the cluster's state. Standbys and mirrors need the revisions after `needed_after`.
+    /// Records the cluster's state, and returns the compaction that is due, if any. Standbys and mirrors need the revisions after
+    /// `needed_after`.
     pub(super) fn due(
         &mut self,
         now: Instant,
@@ -108,7 +120,7 @@ impl Compactor {
             // This must include the last revision, which may be the delete that makes room.
             Due::Quota(previous.min(revision))
         } else if used >= room / 4 * 3 {
-            // Connected readers are less than one interval behind.
+            // Keep the revisions since the previous call, so that standbys and mirrors that are connected can continue.
             Due::Quota(previous.min(revision.previous()).max(needed_after))
         } else if let Some((_, old)) = expired {
             Due::Age(old.min(needed_after))
@@ -127,10 +139,12 @@ impl Compactor {
             needed_after: limit,
             ..
         }) = due;
-        (limit > self.compacted.unwrap_or_default()).then_some(due)
+        let removes_history = limit > self.compacted.unwrap_or_default();
+        removes_history.then_some(due)
     }
 
-    /// Returns the revision to compact at, given that the cluster is `compacted` up to a revision.
+    /// Returns the revision to compact at, or `None` to skip the compaction. The cluster is already compacted up to `compacted`.
+    /// `compacts_itself` means that an application, such as Kubernetes, is known to compact the cluster.
     pub(super) fn target(
         &mut self,
         now: Instant,

@@ -1,4 +1,7 @@
-//! Compares a standby's keys with the home's every day.
+//! Compares all keys of a standby site with the home's keys once a day.
+//!
+//! The standby's elected hub runs this task. A difference prevents every failover and switchover to the site, so the task repeats a
+//! comparison before it records a difference.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +17,8 @@ use crate::tenure::context::Context;
 /// How often a standby site compares all its keys with the home's.
 pub const VERIFICATION_INTERVAL: Duration = Duration::from_hours(24);
 
-/// Also the time that a newly elected hub waits, so that a verification does not add to the load of a restart.
+/// How often the hub checks whether a verification is due. A newly elected hub also waits this long, so that a verification does
+/// not add to the load of a restart.
 const CHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Verifies the site's copy whenever that is due. Never returns.
@@ -32,7 +36,7 @@ pub(crate) async fn run(cx: Arc<Context>) {
     }
 }
 
-/// A comparison that does not finish leaves the last result as it is.
+/// Verifies the site's copy unless it has a recent result. A comparison that does not finish leaves the last result as it is.
 pub(crate) async fn verify_if_due(cx: &Context) -> Result<(), String> {
     let is_recent = cx.verification.last().is_some_and(|last| {
         last.verdict != VerifyVerdict::Unproven
@@ -42,7 +46,7 @@ pub(crate) async fn verify_if_due(cx: &Context) -> Result<(), String> {
         return Ok(());
     }
     let mut report = compare(cx).await?;
-    // A difference ends automatic failover, so it must not stem from a move or a repair during the comparison.
+    // A difference disables automatic failover. Compare again, in case a move or a repair during the comparison caused it.
     if report.is_different() {
         report = compare(cx).await?;
     }
@@ -66,7 +70,7 @@ fn is_following(cx: &Context) -> bool {
         .is_some_and(|mirror| mirror.state == State::Following)
 }
 
-/// Only keys count, because the site compares its users with the home's all the time.
+/// Compares the keys. It skips the users, because the site compares those with the home's continuously.
 async fn compare(cx: &Context) -> Result<VerifyReport, String> {
     let epoch = cx.driver_state.lock().epoch;
     let options = Options::of(Subject::Parity);

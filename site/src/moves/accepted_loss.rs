@@ -1,4 +1,7 @@
-//! Compares what a failover may lose with what the operator accepts.
+//! Compares what a failover may lose with the limit that the operator gave in `--accept-loss`.
+//!
+//! A standby may lack the home's last writes. `checks::failover` estimates that loss from the mirror's last contact with the home,
+//! and refuses the failover unless the operator has accepted at least as much.
 
 use std::time::Duration;
 
@@ -16,12 +19,13 @@ pub enum AcceptedLoss {
     Revisions(u64),
     /// Any writes, provided that the standby was up to date at most this long ago.
     Age(Duration),
-    /// Both limits. The first applies only to revisions that are known to be missing.
+    /// Both limits apply. The number of revisions counts only those that are known to be missing.
     Both(u64, Duration),
-    /// Any loss, even an unknown one or a whole epoch.
+    /// Any loss, even an unknown loss or that of a whole epoch.
     Any,
 }
 
+/// What a standby may lack, according to its mirror.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PossibleLoss {
     /// Revisions that are known to be missing.
@@ -47,6 +51,7 @@ impl PossibleLoss {
         }
     }
 
+    /// Refuses unless the loss is within `accepted`. The refusal suggests a value that would be enough.
     pub(crate) fn check(&self, accepted: Option<AcceptedLoss>) -> Result<(), Refusal> {
         let in_time = |limit| self.staleness.is_some_and(|staleness| staleness <= limit);
         let in_count = |limit| self.revisions.is_some_and(|lag| lag <= limit);

@@ -1,4 +1,8 @@
 //! Prepares a cluster that was restored from a backup for becoming the home (decision 0023).
+//!
+//! A restored cluster shares its history with the other copies only up to the backup. A restore with `--bump-revision` also puts
+//! its revision far above theirs, so they would seem to be merely behind. `recovery` therefore finds the last shared revision and
+//! stores it in the new epoch's topology record. Standbys and replicas then detect that they have diverged after that revision.
 
 use meridian_home::{
     CallError,
@@ -17,13 +21,13 @@ use crate::{
 /// The revision of a new cluster.
 const EMPTY: Revision = Revision::new(1);
 
-/// Half of the revisions that a restore skips.
+/// Half of the number of revisions that a restore skips. A gap of at least this size counts as evidence of a restore.
 pub(crate) const RESTORE_GAP: i64 = 500_000_000;
 
-/// Returns a revision up to which the restored history is the original one. It may be too low, which is safe.
+/// Returns a revision up to which the restored cluster has the original history. The result may be too low, which is safe.
 ///
-/// `--bump-revision` compacts the cluster at its new revision, so the keys there are exactly those of the backup,
-/// whatever clients have written since. Without that option, the last compaction precedes the backup.
+/// `--bump-revision` compacts the cluster at its new revision, so the keys at that revision are exactly the backup's keys, whatever
+/// clients have written since. Without that option, the last compaction precedes the backup.
 pub(crate) async fn last_shared_revision(cluster: &Cluster) -> Result<Revision, CallError> {
     let compacted = cluster.compacted_revision().await?.max(EMPTY);
     let mut scan = cluster.scan(&KeySpan::ALL.to_owned(), compacted);
@@ -34,11 +38,12 @@ pub(crate) async fn last_shared_revision(cluster: &Cluster) -> Result<Revision, 
     Ok(newest)
 }
 
-/// Compacts the cluster, so that no reader continues in the history before the new epoch.
+/// Compacts the cluster at its current revision, so that no reader can continue from a revision before the new epoch.
 pub(crate) async fn end_history(cx: &Context, report: &mut Move) -> Result<(), Refusal> {
     let cluster = &cx.copy.cluster;
     let revision = record::revision(&cx.local.cluster).await?;
-    // A replica that has rolled back must need a snapshot, and etcd still serves a watch from the compacted revision.
+    // A replica that rolls back to the shared revision must be forced to load a snapshot. etcd still serves a watch from the
+    // compacted revision itself, so leave a gap of one more revision.
     if report.shared_revision == Some(revision.previous()) {
         report.shared_revision = Some(revision.previous().previous().max(EMPTY));
     }

@@ -1,4 +1,12 @@
-//! Connects the arbiter client to the site, and starts a failover when the home's lease has expired.
+//! Automatic failover: runs the elected hub's side of the arbiter protocol, and takes over when the home's lease has expired.
+//!
+//! The arbiter is a store outside the sites that records which site is the home, and which standby is in sync. `role::arbiter`
+//! implements the protocol, and this module connects it to the rest of the site. A standby takes over in four steps:
+//!
+//! 1. The arbiter client reports that this site is the standby in sync, and that the home's lease has expired.
+//! 2. The site checks that its cluster is a usable copy, and that no operator has paused automatic failover.
+//! 3. The site claims the next epoch at the arbiter, which stops all further renewals by the old home.
+//! 4. The driver, which changes the site's role, stops the mirror and starts the claimed epoch.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,16 +32,20 @@ use crate::{
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// Runs all tasks of the arbiter protocol. Without an arbiter, it at most measures the standbys' lag. Never returns.
 pub(crate) async fn run(cx: Arc<Context>) {
     let config = cx.parts.config.failover;
     let cx = &*cx;
     let progress = |region: &str| {
         let progress = cx.parts.standbys.progress(region);
-        progress
-            .filter(|_| cx.parts.users.is_in_sync(region))
-            .unwrap_or_default()
+        match progress {
+            Some(progress) if cx.parts.users.is_in_sync(region) => progress,
+            // A standby that lacks a change of users must not be recorded as in sync.
+            Some(_) | None => Default::default(),
+        }
     };
-    // A home that has lost revisions lets its lease expire, and keeps its standby recorded as in sync.
+    // A home that has lost revisions stops its probes. Its lease then expires while the standby is still recorded as in sync, so
+    // that standby takes over.
     let is_intact = || {
         planted!(RenewsAfterDataLoss, return true);
         cx.continuity.lock().blocking.is_none()

@@ -1,4 +1,12 @@
-//! The checks before a switchover or failover. They change nothing, and a dry run consists only of them.
+//! The checks that run when an operator requests a switchover or a failover. They change nothing, and a dry run consists only of
+//! them.
+//!
+//! - A switchover is checked at the home. The target must be healthy, and close enough to catch up while writes are paused. Clients
+//!   must not write to etcd directly, because the hub can neither pause nor redirect such writes.
+//! - A failover is checked at the standby that takes over. The standby must be a usable copy, the home must be unreachable, and the
+//!   operator must have accepted the possible loss.
+//!
+//! Each check that passes adds a line to the command's output. The first check that fails returns a [`Refusal`].
 
 use std::time::Duration;
 
@@ -36,7 +44,7 @@ const HOME_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// as down and does not probe it again.
 const HOME_DOWN_AFTER: Duration = Duration::from_secs(10);
 
-/// Revisions that a mirror reliably replays per second: a third of the rate measured without pipelining.
+/// The number of revisions per second that a mirror reliably replays: a third of the rate measured without pipelining.
 const CATCH_UP_PER_SECOND: u64 = 500;
 
 const DIRECT_WRITES_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,6 +129,7 @@ pub(crate) async fn switchover(
     Ok(())
 }
 
+/// Returns the topology record if this site is the home and no move is in progress.
 fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
     let driver_state = cx.driver_state.lock().clone();
     let region = &cx.parts.config.region;
@@ -137,7 +146,8 @@ fn leading_record(cx: &Context) -> Result<Topology, Refusal> {
     }
 }
 
-/// A hub that has just started to lead has not heard from its standbys yet.
+/// Waits until the standby in `region` has reported its position, or until `deadline`. A hub that has just started to lead has no
+/// reports yet.
 async fn wait_for_position(cx: &Context, region: &str, deadline: Instant) {
     let standbys = &cx.parts.standbys;
     let mut changes = standbys.changes();
@@ -173,7 +183,8 @@ async fn check_lag(
     Ok(())
 }
 
-/// Counts the direct writes for the site's status while it is the home. Never returns.
+/// Counts the recent writes that bypassed the hub, while the site is the home. The status shows the count, and local reads at
+/// gateways are suspended while it is not zero. Never returns.
 pub(crate) async fn count_direct_writes(cx: std::sync::Arc<Context>) {
     loop {
         let count = match cx.role() {
@@ -186,8 +197,10 @@ pub(crate) async fn count_direct_writes(cx: std::sync::Arc<Context>) {
     }
 }
 
-/// Looks for clients that bypass the hub, which a move can neither pause nor redirect. Revisions
-/// before the epoch's `base` are ignored, because they may have been mirrored from another home.
+/// Returns the recent writes of clients that bypass the hub, which a move can neither pause nor redirect.
+///
+/// Revisions before `base`, the first revision of the epoch, are ignored, because they may have been mirrored from another home.
+/// Deletes of leased keys are ignored too, because etcd itself makes them when a lease expires.
 async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
     let mut writes = cx.parts.audit.report().await;
     writes.retain(|write| write.revision.get() >= base);
@@ -323,9 +336,11 @@ pub(crate) async fn failover(
     }
     let users = &cx.parts.users;
     let is_open = || {
-        health
-            .auth_warning(region, None)
-            .filter(|_| !users.is_current())
+        if users.is_current() {
+            None
+        } else {
+            health.auth_warning(region, None)
+        }
     };
     if let Some(warning) = users.lacking(region).or_else(is_open) {
         report.add_check(format!("warning: {warning}"));

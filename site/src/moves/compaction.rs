@@ -1,8 +1,8 @@
-//! Gives the target of a switchover the home's compacted revision. The log does not show compactions, and a mirror
-//! looks for them only twice a minute.
+//! Compacts the target of a switchover at the same revision as the home, so that clients see the same history after the move.
 //!
-//! etcd takes up to 100 ms to name its compacted revision. So that is copied before the pause, which then needs only
-//! one read to confirm that it has not changed.
+//! The log does not contain compactions, and a mirror looks for them only twice a minute. So the home sends its compacted revision
+//! to the target. etcd takes up to 100 ms to report that revision, which is too long for the pause of writes. [`prepare`] therefore
+//! copies it before the pause. During the pause, [`copy`] usually needs only one read to confirm that it has not changed.
 
 use std::time::Duration;
 
@@ -18,19 +18,20 @@ use crate::{
     tenure::context::Context,
 };
 
-/// The work that does not fit into this time is left to the pause.
+/// The time limit for [`prepare`]. Work that does not fit into it is done during the pause.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns a revision up to which the target is compacted.
+/// Compacts the target `to` before writes are paused. Returns the revision up to which it is now compacted, or zero after a
+/// timeout.
 pub(crate) async fn prepare(cx: &Context, to: &str) -> Revision {
     let copied = timeout(PREPARE_TIMEOUT, copy(cx, to, Revision::ZERO)).await;
     copied.unwrap_or_default()
 }
 
-/// Compacts the target as far as the home, unless that is no further than `copied`. Returns the revision. The caller
-/// sets the timeout.
+/// Compacts the target as far as the home, and returns that revision. Sends nothing if the home is not compacted past `copied`.
+/// Retries forever, so the caller must set a timeout.
 pub(crate) async fn copy(cx: &Context, to: &str, copied: Revision) -> Revision {
     loop {
         if let Ok(Some(compacted)) = try_copy(cx, to, copied).await {
@@ -46,7 +47,7 @@ async fn try_copy(cx: &Context, to: &str, copied: Revision) -> Result<Option<Rev
         return Ok(Some(copied));
     }
     let compacted = cluster.compacted_revision().await?;
-    // The member that has responded may lag behind.
+    // The etcd member that reported `compacted` may lag behind and have missed a later compaction.
     if with_timeout(cluster.is_compacted_past(compacted)).await? {
         return Ok(None);
     }
@@ -58,9 +59,10 @@ async fn try_copy(cx: &Context, to: &str, copied: Revision) -> Result<Option<Rev
     Ok(response.map(|()| compacted))
 }
 
-/// Compacts this standby's cluster. Returns false if that has failed, or if its mirror has not reached `revision`.
+/// Handles the home's request at the target: compacts this standby's cluster. Returns false if the compaction has failed, or if the
+/// mirror has not reached `revision`.
 pub(crate) async fn apply(cx: &Context, revision: Revision) -> bool {
-    // The history of a cluster that is no copy of the home may be the only record of lost writes.
+    // The history of a cluster that is not a copy of the home may be the only record of lost writes.
     if cx.position() < revision || cx.divergence().is_some() {
         return false;
     }

@@ -1,4 +1,7 @@
-//! Compares a site's cluster with the home, for whoever repairs it.
+//! Classifies how a site's data relates to the home's data.
+//!
+//! The `installation` crate calls `Site::compare_with_home` to decide whether it must rebuild the site's managed etcd, and whether
+//! it must first save writes that exist only in this site.
 
 use meridian_home::CallError;
 use meridian_keyspace::Revision;
@@ -10,29 +13,31 @@ use crate::tenure::context::{Context, Divergence};
 /// How a site's data relates to the home's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The site is the home, has not been checked yet, or another of its hubs is elected.
+    /// The site is the home, has not been checked yet, or has another elected hub whose mirror is not following the home.
     Unknown,
-    /// It is a working standby.
+    /// The site is a working standby.
     Following,
-    /// It has revisions that a move has dropped.
+    /// The site has revisions that the home lacks since a move.
     Diverged(LostWrites),
-    /// It is a copy that ends at this revision, and the home has compacted the next one.
+    /// The site is a copy that ends at this revision. It cannot catch up, because the home has compacted the next revision.
     Outdated(Revision),
-    /// It differs for an unknown reason.
+    /// The site differs from the home for an unknown reason.
     Different,
 }
 
 /// The revisions that a repair has to save.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostWrites {
-    /// Their range.
+    /// The range of the revisions.
     pub divergence: Divergence,
     /// The epoch of the cluster's own record.
     pub epoch: Epoch,
-    /// Whether no client has seen them, unless the new home's disk has lost revisions too.
+    /// Whether no client has seen the revisions, because every later failover was synchronous. That holds unless the new home's
+    /// disk has lost revisions too.
     pub is_unseen: bool,
 }
 
+/// Compares the site with the home. It makes calls to etcd only if the mirror is stuck or the site is known to have diverged.
 pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
     let state = cx.mirror_status().map(|mirror| mirror.state);
     let is_stuck = matches!(state, Some(State::Diverged | State::NeedsBootstrap));
@@ -54,7 +59,7 @@ pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
         return Ok(Comparison::Diverged(LostWrites {
             divergence,
             epoch,
-            // Clients can write to an external cluster directly.
+            // Clients can write to an external cluster directly, and then see revisions that no standby has.
             is_unseen: cx.parts.config.is_managed && !later.is_empty() && !later.contains(&false),
         }));
     }
@@ -72,7 +77,7 @@ pub(crate) async fn compare(cx: &Context) -> Result<Comparison, CallError> {
     })
 }
 
-/// What the state of the mirror alone shows.
+/// Returns the comparison that follows from the mirror's state alone.
 pub(crate) fn of_mirror(state: Option<State>) -> Comparison {
     if state == Some(State::Following) {
         Comparison::Following

@@ -1,5 +1,16 @@
-//! Drains the home during a switchover: waits for writes in flight, and for the target to catch up. It reports each
-//! step to the driver, which cancels it when the site leads again or becomes a standby.
+//! The drain: the step of a switchover that waits, while new writes are paused, until the target has everything.
+//!
+//! The home's driver (the task that changes the site's role) starts a drain after it has recorded the pause in etcd. The drain:
+//!
+//! 1. waits for the writes in flight, and renews the leases that etcd could expire meanwhile,
+//! 2. locks out clients that use etcd directly, and reads the final revision,
+//! 3. waits until the target has the home's users, leases and compacted revision,
+//! 4. reports the final revision, and then each position of the target, to the driver.
+//!
+//! The driver hands the home over when the target reaches the final revision. If a step fails or the pause runs out, the driver
+//! rolls the switchover back. The driver cancels the drain when the site leads again or becomes a standby.
+//!
+//! A home that is demoted without a switchover also drains, but only waits for its writes in flight.
 
 use std::sync::Arc;
 
@@ -17,11 +28,12 @@ use crate::{
 pub(crate) struct Drain {
     pub(crate) cx: Arc<Context>,
     pub(crate) pause: Arc<WritePause>,
-    /// Lets the driver ignore the events of earlier drains.
+    /// The sequence number of this drain. It lets the driver ignore the events of earlier drains.
     pub(crate) number: u64,
 }
 
 impl Drain {
+    /// Drains for a switchover to the region `to`. Runs until the driver cancels it, or reports a failure by `deadline`.
     pub(crate) async fn run_switchover(
         self,
         deadline: Instant,
@@ -63,9 +75,10 @@ impl Drain {
         self.cx.send(Input::Drain(self.number, event)).await;
     }
 
+    /// Waits until no write can change the cluster any more, and returns the cluster's final revision.
     async fn drain_writes(&self, deadline: Instant) -> Result<Revision, String> {
         let cluster = &self.cx.copy.cluster;
-        // An expiry after the hand-over would make this cluster diverge.
+        // Renew the leases that etcd expires itself. An expiry after the hand-over would create a revision that the new home lacks.
         let expiring = self.cx.parts.gate.leases.expiring_in_etcd();
         let renewing = timeout_at(deadline, leases::renew_leases(cluster, expiring));
         let (is_drained, renewed) = tokio::join!(self.pause.drained(deadline), renewing);
@@ -90,7 +103,8 @@ impl Drain {
         }
     }
 
-    /// Reports the target's position until the deadline. Returns the reason for the rollback.
+    /// Reports the target's positions to the driver until the deadline. If the drain has not been cancelled by then, returns the
+    /// reason for the rollback.
     async fn track_standby(&self, deadline: Instant, to: &str, drained_at: Revision) -> String {
         let mut mirrored = self.cx.parts.standbys.changes();
         let mut last = None;

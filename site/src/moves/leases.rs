@@ -1,8 +1,13 @@
-//! Gives the target of a switchover exactly the home's leases. The log shows only those that have keys.
+//! Gives the target of a switchover exactly the home's etcd leases. The log alone is not enough, because it shows only leases that
+//! have keys.
 //!
-//! The target compares all leases while clients still write. The home notes which ones change from then on, and sends
-//! only those during the pause. The pause therefore does not depend on the number of leases, and nothing is left to
-//! copy after the hand-over, when a rollback is no longer possible.
+//! 1. The home starts to record which leases are granted or revoked.
+//! 2. The target copies all leases, while clients still write.
+//! 3. The home sends the leases that have changed meanwhile, until few are left.
+//! 4. While writes are paused, the home sends the last changes.
+//!
+//! The length of the pause therefore does not depend on the number of leases. Nothing is left to copy after the hand-over, when the
+//! switchover can no longer be rolled back.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,19 +29,19 @@ use crate::{
     tenure::{context::Context, progress::Move},
 };
 
-/// For all work before the pause. The target keeps what it has copied, so a repeated command gets further.
+/// The time limit for all work before the pause. The target keeps what it has copied, so a repeated command gets further.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A member that takes longer to catch up gets no calls either.
+/// How long to wait for an etcd member of the home to catch up. A member that takes longer receives no calls either.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each round before the pause sends the leases that have changed during the previous one.
+/// The most rounds before the pause. Each round sends the leases that have changed during the previous round.
 const ROUNDS_MAX: usize = 3;
 
 const CONCURRENT_CHANGES: usize = 256;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Makes the target copy all leases, and starts to note later changes in [`Move::changed_leases`].
+/// Makes the target copy all leases, and starts to record later changes in [`Move::changed_leases`].
 pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refusal> {
     let leases = &cx.parts.gate.leases;
     let to = &report.status.to.clone();
@@ -68,13 +73,14 @@ pub(crate) async fn prepare(cx: &Context, report: &mut Move) -> Result<(), Refus
     Ok(())
 }
 
-/// Sends the last changes, once the home is drained at `revision`. The caller sets the timeout.
+/// Sends the last changes, once the home has finished all writes at `revision`. The caller sets the timeout.
 pub(crate) async fn finish(cx: &Context, to: &str, changed: ChangedLeases, revision: Revision) {
     send(cx, to, changed.take(), revision).await;
 }
 
 async fn copy_all(cx: &Context, to: &str) {
-    // A member lists its leases without asking the leader. After this, it has those whose grant was not noted.
+    // An etcd member lists its leases without asking the leader, so it may be behind. After a linearizable read, each member has
+    // every lease that was granted before the home began to record changes.
     let members = cx.parts.members(&cx.copy);
     let reads = members.iter().map(|member| member.read_index());
     let _ = timeout(MEMBER_TIMEOUT, join_all(reads)).await;
@@ -89,7 +95,7 @@ async fn copy_all(cx: &Context, to: &str) {
     }
 }
 
-/// Makes the target store the current state of each lease. All of them have changed at or before `revision`.
+/// Makes the target store the current state of each lease in `ids`. All these leases have changed at or before `revision`.
 async fn send(cx: &Context, to: &str, ids: BTreeSet<LeaseId>, revision: Revision) {
     let epoch = cx.driver_state.lock().epoch;
     let at = Position { epoch, revision };

@@ -1,7 +1,14 @@
-//! Lists the lost tail: the revisions that exist only in this site's cluster after a failover.
+//! Saves and lists the *lost tail*: the revisions that exist only in a former home's cluster after a failover.
 //!
-//! They come from etcd's history or, if that is compacted, from a file in the state directory. Each key
-//! is also looked up at the new home. Only one page is in memory at a time.
+//! The revisions pass through three places:
+//!
+//! 1. At first they are only in etcd's history.
+//! 2. The site's elected hub [`save`]s them to a file in its state directory, because a compaction would remove them.
+//! 3. Before a repair replaces the cluster, [`preserve`] copies that file and checks that it is complete. The copy stays until an
+//!    operator has reviewed it.
+//!
+//! [`LostTail`] reads the revisions for `meridian lost-writes`, from whichever place has them. It also looks each key up at the new
+//! home, to show whether the key was overwritten there. Only one page is in memory at a time.
 
 pub(crate) mod history;
 
@@ -26,7 +33,7 @@ use crate::{
 /// Concurrent lookups at the home.
 const CONCURRENCY: usize = 16;
 
-/// Appends the lost revisions that are not saved yet to the file. `end` caches the end of the file.
+/// Appends the lost revisions that are not saved yet to the file. `end` caches the position of the file's end between calls.
 pub(crate) async fn save(
     cx: &Context,
     divergence: &Divergence,
@@ -44,8 +51,8 @@ pub(crate) async fn save(
         .await
 }
 
-/// Copies the saved tail of a cluster that is about to be replaced to `lost-writes-EPOCH-BASE.jsonl`. Fails unless the
-/// copy has every lost revision. Without `needs_review`, the copy counts as acknowledged.
+/// Copies the saved tail of a cluster that is about to be replaced to `lost-writes-EPOCH-BASE.jsonl`. Fails unless the copy has
+/// every lost revision. Unless `needs_review` is set, the copy is marked as already acknowledged by an operator.
 pub(crate) async fn preserve(
     dir: &Path,
     divergence: &Divergence,
@@ -87,13 +94,13 @@ pub(crate) async fn preserve(
     sync(dir).await.map_err(failed)
 }
 
-/// Keeps the file of a repaired divergence until the next repair.
+/// Renames the file of a divergence that has been repaired. The next repair overwrites the renamed file.
 pub(crate) async fn archive(dir: &Path, divergence: &Divergence) {
     let saved = Cursor::start(dir, Revision::new(divergence.base)).path;
     let _ = fs::rename(saved, dir.join("lost-tail.previous.jsonl")).await;
 }
 
-/// The files of [`preserve`] that no operator has acknowledged. Blocks.
+/// Returns the files that [`preserve`] has written and that no operator has acknowledged. Blocks the thread.
 pub(crate) fn unacknowledged(dir: &Path) -> Vec<PathBuf> {
     let all = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<_> = all
@@ -117,7 +124,7 @@ fn preserved_base(path: &Path) -> Option<Revision> {
 pub struct LostTail {
     home: Cluster,
     cluster: Cluster,
-    /// The file of a cluster that has been replaced. Then nothing else is read.
+    /// The preserved file, if the cluster has been replaced. The revisions then come only from this file.
     preserved: Option<PathBuf>,
     file: Option<FileReader>,
     history: Option<History>,
@@ -128,7 +135,7 @@ pub struct LostTail {
 }
 
 impl LostTail {
-    /// Returns `None` unless `path` is a file of [`preserve`].
+    /// Opens the lost tail of a cluster that has been replaced. Returns `None` unless `path` is a file that `preserve` has written.
     pub(crate) fn saved(home: &Cluster, path: PathBuf) -> Option<Self> {
         Some(Self {
             base: preserved_base(&path)?,
@@ -142,6 +149,7 @@ impl LostTail {
         })
     }
 
+    /// Opens the lost tail of the site's current cluster: from etcd's history if that is complete, and otherwise from the file.
     pub(crate) async fn open(cx: &Context) -> Result<Self, LostTailError> {
         let cluster = &cx.copy.cluster;
         let known = cx.parts.host.topology().clone();
@@ -149,7 +157,7 @@ impl LostTail {
         let (divergence, last) = match cx.find_divergence(Some(&newest)).await {
             Ok((local, Some(divergence))) => (divergence, Ok(local.revision)),
             Ok((local, None)) => return Err(no_lost_tail_error(cx, &local)),
-            // etcd may have been stopped for a rebuild.
+            // etcd may have been stopped for a rebuild. The saved file can still be listed.
             Err(error) => match cx.divergence() {
                 Some(divergence) => (divergence, Err(error.to_string())),
                 None => return Err(LostTailError::Unknown(error.to_string())),

@@ -1,4 +1,9 @@
-//! Spreads the [pause](crate::role::pause) to the arbiter and the other sites.
+//! Distributes the operator's [pause](crate::role::pause) of automatic failover and repair to the arbiter and the other sites.
+//!
+//! An operator pauses automatic failover in order to stop the home's etcd on purpose, so the setting cannot be stored in that etcd.
+//! Instead, every hub runs [`run`], which exchanges its copy with the arbiter (the store that records which site is the home) and
+//! with the other sites. In each exchange, the later setting wins. [`command`] implements `meridian move pause` and
+//! `meridian move resume`.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -28,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn run(parts: Arc<Parts>) {
     let mut has_failed = false;
     let mut member = None;
-    // The arbiter's generation and this hub's setting at the last exchange, and when the next one is due.
+    // The arbiter's generation and this hub's setting at the last exchange, and when the next exchange is due.
     let mut exchanged: Option<((i64, Setting), Instant)> = None;
     loop {
         let with_arbiter_if_due = async {
@@ -55,12 +60,12 @@ pub(crate) async fn run(parts: Arc<Parts>) {
     }
 }
 
-/// Does nothing without an arbiter.
+/// Exchanges the setting with the arbiter. Does nothing if there is no arbiter.
 pub(crate) async fn with_arbiter(parts: &Parts) -> Result<(), String> {
     with_member(parts, None).await.map(drop)
 }
 
-/// Prefers the arbiter's member `first`. Returns the one that has responded.
+/// Exchanges the setting with the arbiter, starting with its member `first`. Returns the index of the member that responded.
 async fn with_member(parts: &Parts, first: Option<usize>) -> Result<Option<usize>, String> {
     let members = parts.arbiter.lock().endpoints.clone();
     if members.is_empty() {
@@ -78,22 +83,27 @@ async fn with_member(parts: &Parts, first: Option<usize>) -> Result<Option<usize
     Ok(Some(member))
 }
 
-/// Returns the sites that did not respond. Only the home's elected hub has links to them.
+/// Exchanges the setting with the other sites, and returns the sites that did not respond. Only the home's elected hub has links to
+/// other sites.
 async fn with_sites(parts: &Parts) -> Vec<&str> {
     let request = &PeerRequest::Pause(parts.pause.get());
     let exchanges = parts.config.others().map(|region| async move {
         let response = timeout(TIMEOUT, peers::send(&parts.hub, region, request)).await;
         let merged = response.ok().flatten().map(|new| parts.pause.merge(new));
-        merged.is_none().then_some(region.as_str())
+        let is_silent = merged.is_none();
+        is_silent.then_some(region.as_str())
     });
     join_all(exchanges).await.into_iter().flatten().collect()
 }
 
-/// Pauses or resumes. Succeeds only if every standby has the setting, or reads it before an automatic failover.
-/// Without an arbiter there is no such failover, and the result names the sites that may still repair themselves.
+/// Pauses or resumes automatic failover and repair.
+///
+/// With an arbiter, the command succeeds only if every standby has the setting, or will read it from the arbiter before an
+/// automatic failover. Without an arbiter there is no automatic failover, and the result names the sites that may still repair
+/// themselves.
 pub(crate) async fn command(parts: &Parts, is_paused: bool) -> MoveProgress {
     let started = Instant::now();
-    // The new setting must follow the arbiter's, whatever the clocks say.
+    // Fetch the arbiter's setting first, so that the new setting ranks after it even if the clocks disagree.
     let _ = with_arbiter(parts).await;
     parts.pause.set(is_paused);
     let (saved, arbiter, silent) =

@@ -1,4 +1,12 @@
-//! A site's part in `meridian recover` (decision 0035): what it reports, and how it becomes the home.
+//! A site's part in `meridian recover`, which makes a site the home when neither a switchover nor a failover is possible (decision
+//! 0035).
+//!
+//! 1. The command collects an [`Outlook`] from every hub that it reaches, to find the newest data and any home that still works.
+//! 2. The command chooses a site and a new epoch, and these arrive in each hub's configuration.
+//! 3. At the chosen site, [`take_over`] starts that epoch as a failover does, but without the arbiter.
+//!
+//! The site's cluster may lack an authentic topology record, may have been written to by clients, or may come from a backup. It is
+//! then *adopted*: the new record also states the last revision that the cluster shares with the other copies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,11 +33,12 @@ use crate::{
     },
 };
 
-/// Longer than a leader election in etcd.
+/// How long [`outlook`] waits for etcd and for the home. Longer than a leader election in etcd.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// What a hub sees of the installation, and what its machine has. It needs neither a quorum nor an election.
+/// What a hub reports to `meridian recover` about the installation and about its own data. It needs neither a quorum nor an
+/// election.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Outlook {
@@ -37,7 +46,7 @@ pub struct Outlook {
     pub working_home: Option<String>,
     /// Whether the site's elected hub reaches a quorum of the arbiter.
     pub reaches_arbiter: bool,
-    /// Whether the hub acts for its site.
+    /// Whether the hub is the elected hub of its site.
     pub is_elected: bool,
     /// Whether the hub's etcd is part of a quorum.
     pub has_quorum: bool,
@@ -83,7 +92,10 @@ pub(crate) async fn outlook(parts: &Parts) -> Outlook {
         .others()
         .filter(|region| parts.standbys.position(region) > Some(Revision::ZERO));
     Outlook {
-        working_home: (newest.as_ref().filter(|_| responds)).map(|record| record.home.clone()),
+        working_home: match &newest {
+            Some(record) if responds => Some(record.home.clone()),
+            Some(_) | None => None,
+        },
         reaches_arbiter: false,
         is_elected: parts.authority.state().is_elected,
         has_quorum: local.is_some(),
@@ -95,8 +107,10 @@ pub(crate) async fn outlook(parts: &Parts) -> Outlook {
     }
 }
 
-/// The epoch of a copy in `region` that ends at `revision`. A site that has lost the home in a failover may still have
-/// its own revisions, so it counts as being in the epoch before that.
+/// Estimates the epoch of a copy in `region` that ends at `revision`.
+///
+/// A site that has lost the home in a failover may still have revisions of its own under the later numbers. Its copy therefore
+/// counts as being in the epoch before that failover.
 pub(crate) fn epoch_at(newest: &Topology, region: &str, revision: Revision) -> Epoch {
     let mut reached = None::<(Epoch, bool)>;
     for entry in &newest.succession {
@@ -110,20 +124,22 @@ pub(crate) fn epoch_at(newest: &Topology, region: &str, revision: Revision) -> E
     reached.map_or(Epoch::ZERO, |(epoch, _)| epoch)
 }
 
-/// Starts the epoch of a recovery that names this site, unless some record has done so. Never returns.
+/// If the configuration has a recovery that names this site, starts the recovery's epoch, unless a topology record already has that
+/// epoch or a later one. Never returns.
 pub(crate) async fn take_over(cx: Arc<Context>) {
     let cx = &*cx;
     let config = &cx.parts.config;
     if let Some(recovery) = config
         .recovery
         .as_ref()
-        .filter(|it| it.home == config.region)
+        .filter(|recovery| recovery.home == config.region)
     {
         let is_pending = || {
             let record = cx.role().record().map(|record| record.epoch);
             record.is_none_or(|epoch| epoch < recovery.epoch)
         };
-        // Only a record shows whether a recovery from before the process started has been carried out.
+        // A recovery that was configured before this process started may have been carried out already. Only a topology record can
+        // show that, so such a recovery waits for a record.
         let is_new = cx.parts.initial_recovery != config.recovery;
         while is_pending() {
             let driver = cx.driver_state.lock().clone();
@@ -160,8 +176,10 @@ async fn start(cx: &Context, mut epoch: Epoch) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Finds the record that a site without one continues from. Nodes reject a record with another cluster id than they
-/// know, so a plausible one without a signature is better than a new one.
+/// Finds a topology record to continue from, for a site that has no authentic record.
+///
+/// Nodes reject a record whose cluster id differs from the id that they know. An earlier, plausible value of the key is therefore
+/// better than a new record, even without a valid signature.
 async fn salvage_record(cx: &Context, next: Epoch) -> Result<Topology, CallError> {
     let config = &cx.parts.config;
     let local = cx.read_local().await?;
@@ -188,10 +206,11 @@ fn has_valid_signature(cx: &Context, record: &Topology) -> bool {
     trust.check(record, Validity::WhenSigned).is_ok()
 }
 
-/// Whether every revision of the cluster is one that some home has made.
+/// Whether every revision of the cluster was created by a home, and not by a direct write to a standby or by a restore.
 async fn is_original(cx: &Context) -> Result<bool, CallError> {
     let local = cx.read_local().await?;
-    let was_home = (local.record.as_ref()).is_some_and(|it| it.0.home == cx.parts.config.region);
+    let was_home =
+        (local.record.as_ref()).is_some_and(|(record, _)| record.home == cx.parts.config.region);
     let differs = cx.mismatch().is_some()
         || local.direct_writes_after().is_some()
         || cx.health().is_different();

@@ -1,7 +1,11 @@
-//! Decides whether a standby can take over.
+//! Decides whether a standby can take over as the home.
 //!
-//! A failover runs these checks before it starts, and [`monitor`] runs the same ones every second for the site's
-//! status. So the status promises a takeover only if the checks would allow it.
+//! Every failover needs a standby whose etcd is healthy, and whose history is a prefix of the home's ([`check`]). An automatic
+//! failover also needs the home's latest users, and at least the revision that the arbiter has recorded for this standby
+//! ([`check_automatic`]).
+//!
+//! A failover runs these checks before it starts, and [`monitor`] runs the same checks every second. So the site's status promises
+//! a takeover only if the checks would allow it, and the home can prefer another standby while they fail.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,20 +43,21 @@ const USE_OTHER_SITE: &str = "Fail over to another site or recover the home. Sav
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Takeover {
-    /// The revision at which it would continue.
+    /// The revision at which the standby would continue.
     pub revision: i64,
-    /// It has every write that is older than this. `None` if that is unknown.
+    /// The standby has every write that is older than this. `None` if that is unknown.
     pub loss_seconds: Option<f64>,
-    /// Why every failover to it would be refused.
+    /// Why every failover to the standby would be refused.
     pub obstacle: Option<String>,
-    /// Why an automatic failover to it would be refused, even if the arbiter records it as in sync.
+    /// Why an automatic failover would be refused, even if the arbiter records the standby as in sync.
     pub needs_operator: Option<String>,
-    /// Why it receives no new writes. It can still take over with those that it has.
+    /// Why the standby receives no new writes. It can still take over with the writes that it has.
     pub stopped: Option<String>,
 }
 
 impl Takeover {
-    /// Judges a standby by its mirror alone. `None` for a logical copy, which has its own revisions.
+    /// Assesses a standby from the status of its mirror alone. Returns `None` for a logical copy, which has its own revision
+    /// numbers and cannot take over.
     pub fn of_mirror(mirror: &MirrorStatus, incomplete_for: Option<Duration>) -> Option<Self> {
         let is_different = mirror
             .last_verify
@@ -61,16 +66,22 @@ impl Takeover {
         let obstacle = match mirror.state {
             State::Diverged => Some("it has diverged from the home"),
             State::NeedsBootstrap => Some("it is not a usable copy of the home"),
-            _ => is_different.then_some("its last verification found differences"),
+            _ if is_different => Some("its last verification found differences"),
+            _ => None,
         };
         let has_waited =
             mirror.state == State::Waiting && incomplete_for.is_none_or(|time| time > WAITING_MAX);
         let stopped = if mirror.state.needs_operator() || has_waited {
             Some("its mirror has stopped")
+        } else if mirror.mirrored_revision <= 0 {
+            Some("its copy is not confirmed yet")
         } else {
-            (mirror.mirrored_revision <= 0).then_some("its copy is not confirmed yet")
+            None
         };
-        (mirror.mode == Mode::Parity).then(|| Self {
+        if mirror.mode != Mode::Parity {
+            return None;
+        }
+        Some(Self {
             revision: mirror.mirrored_revision,
             loss_seconds: incomplete_for.map(|time| time.as_secs_f64()),
             obstacle: obstacle.map(str::to_owned),
@@ -80,7 +91,7 @@ impl Takeover {
     }
 }
 
-/// Returns the result of the checks, without I/O. `None` while the site is the home or is becoming it.
+/// Returns the latest result of the checks, without I/O. Returns `None` while the site is the home or is becoming the home.
 pub(crate) fn status(cx: &Context, mirror: &MirrorStatus) -> Option<Takeover> {
     let stage = cx.driver_state.lock().stage;
     if is_home_or_taking_over(stage) {
@@ -113,11 +124,11 @@ pub(crate) async fn monitor(cx: Arc<Context>) {
         if cx.driver_state.lock().stage == Stage::Following {
             let (required, _) = cx.arbiter.successor_requirements();
             let revision = check_copy(&cx).await.map(|(_, revision)| revision);
-            let automatic = revision
-                .as_ref()
-                .ok()
-                .filter(|_| cx.parts.config.failover.has_arbiter());
-            let refusal = automatic.and_then(|at| check_unattended(&cx, *at, required).err());
+            let has_arbiter = cx.parts.config.failover.has_arbiter();
+            let refusal = match &revision {
+                Ok(at) if has_arbiter => check_unattended(&cx, *at, required).err(),
+                Ok(_) | Err(_) => None,
+            };
             inspection = Some(Inspection {
                 revision: revision.map_err(|refusal| refusal.reason),
                 needs_operator: refusal.map(|refusal| refusal.reason),
@@ -169,7 +180,7 @@ fn is_home_or_taking_over(stage: Stage) -> bool {
     }
 }
 
-/// The checks without I/O.
+/// Runs the checks that need no I/O: the site must be a standby that has not diverged, and its etcd must be writable.
 fn check_state(cx: &Context) -> Result<(), Refusal> {
     let stage = cx.driver_state.lock().stage;
     let region = &cx.parts.config.region;
@@ -235,7 +246,10 @@ async fn check_copy(cx: &Context) -> Result<(Topology, Revision), Refusal> {
     }
 }
 
-/// The checks that an operator's command may skip. `required` must have been read before `revision`.
+/// Runs the checks that only an automatic failover needs.
+///
+/// `required` is the revision that the arbiter has recorded for this standby, and `revision` is the cluster's revision. `required`
+/// must have been read first: otherwise a standby that is advancing could seem to have gone back.
 fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Result<(), Refusal> {
     let region = &cx.parts.config.region;
     let last_contact = cx.tracker().and_then(|mirror| mirror.since_last_contact());
@@ -256,7 +270,7 @@ fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Res
             ),
         );
     }
-    // The arbiter's record can be older than what the home has sent.
+    // The arbiter's record can be older than the users that the home has sent, so it counts only if those are not current.
     let (_, needs_auth) = cx.arbiter.successor_requirements();
     if needs_auth && !cx.parts.users.is_current() && cx.health.lock().auth != Some(true) {
         return refuse(

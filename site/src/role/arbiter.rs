@@ -1,4 +1,19 @@
-//! Runs the arbiter protocol of `machine`: requests to the arbiter, heartbeats, and probes of the local etcd.
+//! Performs the I/O of the arbiter protocol, which makes automatic failover safe.
+//!
+//! The *arbiter* is a small etcd cluster, or an object in a bucket. It stores one record that names the home and the standby that
+//! is in sync. The home may acknowledge requests only while it holds the *home's lease*. It renews the lease by writing the record,
+//! or by collecting from every other site a *promise* not to take over for some time. `machine` makes all decisions, and explains
+//! why they are safe.
+//!
+//! A site's elected hub has one [`ArbiterClient`]. `moves::automatic` runs its loops:
+//!
+//! - `run_requests` reads and writes the arbiter's record.
+//! - `run_heartbeats` asks the other sites for promises, at the home.
+//! - `run_probes` checks that the home's etcd can commit, and measures the standbys' lag.
+//! - `watch_home` checks, at a standby, whether the hubs of a silent home still run.
+//! - `watch_members` measures the round trips to the arbiter.
+//!
+//! Whenever the lease or the required standbys change, the client publishes them as a [`Policy`], which the gate enforces on calls.
 
 mod machine;
 mod round_trip;
@@ -51,16 +66,19 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-/// A request to the arbiter may take this many round trips. A follower needs two, its read can wait for another client's,
-/// and a lost packet costs two more.
+/// A request to the arbiter may take this many round trips. A request through an etcd follower needs two, a read can wait one more
+/// for another client's read, and a lost packet costs another two.
 const REQUEST_ROUND_TRIPS: u32 = 5;
 
 /// The maximum of `move.home_lease`.
 const LEASE_MS_MAX: u32 = 60_000;
 const RECORD_BYTES_MAX: usize = 1024;
 
-/// How far the record's epoch may be ahead of the site's, or of a recovery's now: about 100 failovers. The record is not
-/// signed, and hubs adopt its epoch. Without this limit, a stolen witness could leave no epoch for a recovery.
+/// How far the epoch in the arbiter's record may be ahead of the site's epoch, or of the epoch that a recovery would choose now:
+/// about 100 failovers.
+///
+/// The record is not signed, and hubs adopt its epoch. Without this limit, someone who has stolen a machine of the arbiter could
+/// write an epoch so high that no higher epoch is left for a recovery.
 const EPOCH_STEP_MAX: u64 = 1_000_000;
 
 /// The state of automatic failover and synchronous mode at one site.
@@ -75,7 +93,7 @@ pub struct FailoverStatus {
     pub arbiter_bucket: Option<String>,
     /// Whether the arbiter has answered the last request, and can grant a lease.
     pub arbiter_reachable: bool,
-    /// Whether an installation's arbiter has fewer than three working members. It would then fail with a region.
+    /// Whether an installation's arbiter has fewer than three working members. The loss of one region could then stop it.
     #[serde(default)]
     pub arbiter_lacks_member: bool,
     /// The round trip to the arbiter's farthest member. Zero until it has been measured.
@@ -83,7 +101,7 @@ pub struct FailoverStatus {
     pub arbiter_round_trip_seconds: f64,
     /// The standby that may take over automatically, as last read from the arbiter.
     pub in_sync: Option<String>,
-    /// On a standby, whether the home has renewed its lease at the arbiter within one lease. It is then running,
+    /// On a standby, whether the home has renewed its lease at the arbiter within the last lease period. The home is then running,
     /// even if this site cannot reach it.
     pub home_renews: bool,
     /// The configured length of the home's lease.
@@ -104,7 +122,7 @@ pub enum CloseError {
     /// The hub is not elected, is not the home's, or does not use that arbiter yet.
     #[error("the home's hub is not ready for that yet")]
     NotReady,
-    /// These sites give no promises, so the home would have no lease during the change.
+    /// These sites do not promise to refrain from a takeover. Without the arbiter, the home would then have no lease.
     #[error(
         "the change waits for {}, because it needs all sites. Start that site, or remove its machines",
         .0.join(" and ")
@@ -130,7 +148,7 @@ struct State {
 pub(crate) struct ArbiterClient {
     config: FailoverConfig,
     has_standbys: bool,
-    /// Its endpoints change when a seat moves to another machine.
+    /// The connections to the arbiter. They change when a member of the arbiter moves to another machine.
     arbiter: Arc<Mutex<Arbiter>>,
     generation: i64,
     /// Whether the next read must not be delayed.
@@ -145,7 +163,7 @@ pub(crate) struct ArbiterClient {
 }
 
 impl ArbiterClient {
-    /// `kept_lease` is what this hub had before it restarted its driver.
+    /// Creates the client for one tenure. `kept_lease` is the home's lease that this hub had before it restarted its driver.
     pub(crate) fn new(
         site: &SiteConfig,
         arbiter: Arc<Mutex<Arbiter>>,
@@ -198,7 +216,8 @@ impl ArbiterClient {
         (self.timeouts.arbiter_timeout.max(self.lease() / 4)).max(measured)
     }
 
-    /// Changes the machine, and publishes its policy under the same lock.
+    /// Applies `change` to the state machine, and publishes the resulting policy. Both happen under one lock, so that policies are
+    /// published in the order of the changes.
     fn update<T>(&self, change: impl FnOnce(&mut Machine, Instant) -> T) -> T {
         let machine = &mut self.state.lock().machine;
         let policy_of = |machine: &Machine| Some((machine.home_epoch()?, machine.policy()));
@@ -219,7 +238,7 @@ impl ArbiterClient {
         result
     }
 
-    /// Applies the site's role.
+    /// Copies the site's role from the role machine, and wakes the loops if the site has become the home or ceased to be.
     pub(crate) fn set_role(&self, site: &crate::role::machine::Machine) {
         let cluster_id = site.installation_id();
         let home = site.own_epoch_record();
@@ -237,7 +256,8 @@ impl ArbiterClient {
         self.state.lock().machine.auth = auth;
     }
 
-    /// Notes the standbys that cannot take over, or are slow. They are recorded as in sync only if no other one can be.
+    /// Records the standbys that cannot take over, or are slow. The home chooses them as in sync only if no other standby
+    /// qualifies.
     pub(crate) fn set_unable(&self, regions: BTreeSet<String>) {
         self.state.lock().machine.unable = regions;
     }
@@ -251,7 +271,7 @@ impl ArbiterClient {
             .is_some_and(|record| record.epoch == epoch && record.synchronous)
     }
 
-    /// Whether the arbiter can record no site as in sync that this hub's configuration lacks.
+    /// Whether the arbiter's record can no longer name a removed site as in sync. That is so once this hub has written the record.
     pub(crate) fn names_only_own_sites(&self) -> bool {
         !self.config.has_arbiter() || self.state.lock().machine.has_written()
     }
@@ -266,9 +286,13 @@ impl ArbiterClient {
             let sent = Instant::now();
             let request = self.state.lock().machine.request(sent);
             let cluster_id = self.state.lock().cluster_id;
-            let Some(cluster_id) = cluster_id.filter(|_| is_elected()) else {
-                let _ = timeout(self.timeouts.arbiter_retry, wake.changed()).await;
-                continue;
+            // The election is checked after `sent` was taken, so a replaced hub cannot get a lease that starts after its replacement.
+            let cluster_id = match cluster_id {
+                Some(cluster_id) if is_elected() => cluster_id,
+                Some(_) | None => {
+                    let _ = timeout(self.timeouts.arbiter_retry, wake.changed()).await;
+                    continue;
+                }
             };
             let was_read = matches!(request, ArbiterRequest::Read);
             if was_read && sent < next_read && self.can_delay_read() {
@@ -296,7 +320,8 @@ impl ArbiterClient {
                 Response::Read(..) if self.config.arbiter == ArbiterKind::Bucket => {
                     self.round_trips.lock().record(0, sent.elapsed());
                 }
-                // Clients wait for the renewal that follows a claim, so it risks being throttled.
+                // Do not delay the write after a claim, although a bucket may throttle it. That write is the new home's first
+                // renewal, and clients are waiting for it.
                 Response::Written(record, _) if record.claimed => {}
                 Response::Written(..) => {
                     next_write = Instant::now() + self.timeouts.arbiter_write_interval;
@@ -328,7 +353,8 @@ impl ArbiterClient {
             && self.state.lock().machine.can_delay_reads(Instant::now())
     }
 
-    /// Closes the arbiter of this `generation`, so that it grants no site a lease any more. Takes up to three leases.
+    /// Closes the arbiter of this `generation`, so that it never grants a lease again and another arbiter can replace it. Takes up
+    /// to three lease periods.
     pub(crate) async fn close(&self, generation: i64) -> Result<(), CloseError> {
         if generation != self.generation || !self.config.has_arbiter() {
             return Err(CloseError::NotReady);
@@ -357,7 +383,7 @@ impl ArbiterClient {
         is_closed.then_some(self.generation)
     }
 
-    /// Measures the round trips to the arbiter's members, and counts those that work. Never returns.
+    /// Measures the round trips to the arbiter's members, and counts the members that work. Never returns.
     pub(crate) async fn watch_members(&self) {
         if self.config.arbiter == ArbiterKind::Bucket {
             // A bucket has no members, and the reads measure its round trip.
@@ -379,9 +405,9 @@ impl ArbiterClient {
             let statuses = join_all(members.iter().enumerate().map(&check)).await;
             let working = (statuses.iter().flatten())
                 .filter(|status| status.leader.is_some() && !status.is_learner);
-            // Only the members of an installation's arbiter are known to be in three regions.
+            // Only the arbiter of an installation is known to need three members, one per region.
             let is_complete = working.count() >= 3 || !self.config.sites_can_change;
-            // One failed check may be an election.
+            // Report a missing member only after two failed checks. A single failure may be a leader election.
             self.lacks_member
                 .store(!is_complete && !was_complete, Ordering::Relaxed);
             was_complete = is_complete;
@@ -393,7 +419,8 @@ impl ArbiterClient {
         }
     }
 
-    /// Sends a request to the member that responded last, or to all. A write is conditional, so at most one copy applies.
+    /// Sends a request to the `member` that responded last, and to the other members if that member is slow or unknown. A write is
+    /// conditional, so at most one of its copies is applied.
     async fn send(
         &self,
         cluster_id: u64,
@@ -406,7 +433,8 @@ impl ArbiterClient {
         let member = member.filter(|index| *index < members.len());
         let call = |index: usize| async move {
             match call(&members[index], cluster_id, request, known).await? {
-                // The conflict may be with the first copy, whose response is still to come.
+                // This copy may have conflicted with the first copy, whose response is still to come. Keep waiting for that
+                // response.
                 Response::Failed if member.is_some_and(|first| first != index) => {
                     Err("the record has changed".to_owned())
                 }
@@ -451,8 +479,8 @@ impl ArbiterClient {
 
     /// Sends heartbeats to `region` and records its promises while this site is the home. Never returns.
     ///
-    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over. A heartbeat does
-    /// not wait for the previous response. Otherwise one lost packet on a long path could end the lease.
+    /// A promise is the response to a heartbeat: a length of time during which `region` will not take over. A heartbeat does not
+    /// wait for the response to the previous heartbeat. Otherwise one lost packet on a long path could end the lease.
     pub(crate) async fn run_heartbeats<F: Future<Output = Option<Duration>>>(
         &self,
         region: &str,
@@ -476,7 +504,7 @@ impl ArbiterClient {
                     next = next_tick(self.timeouts.arbiter_interval);
                     let heartbeat = self.state.lock().machine.heartbeat(sent);
                     in_flight.extend(heartbeat.map(|heartbeat| {
-                        // A later promise would have expired already.
+                        // A promise counts from `sent`, so a promise that arrives later than this has already expired.
                         let response = timeout(self.lease(), send(heartbeat));
                         async move { (heartbeat, sent, response.await) }
                     }));
@@ -485,7 +513,8 @@ impl ArbiterClient {
         }
     }
 
-    /// While the home sends no heartbeats, finds out which of its hubs are running. Never returns.
+    /// On the standby in sync, checks which hubs of a silent home are still running. Running hubs delay a failover, because their
+    /// site may only be holding an election. Never returns.
     pub(crate) async fn watch_home<'a, F: Future<Output = bool>>(
         &self,
         config: &'a CurrentConfig,
@@ -506,7 +535,7 @@ impl ArbiterClient {
         }
     }
 
-    /// Makes one call to each hub of the home's site, and notes each answer as it arrives.
+    /// Awaits one call to each hub of the home's site, and passes each success to the state machine as it arrives.
     async fn call_hubs(&self, calls: impl Iterator<Item = impl Future<Output = bool>>) {
         let limit = self.timeouts.silent_after;
         let mut answers: FuturesUnordered<_> = calls.map(|call| timeout(limit, call)).collect();
@@ -520,15 +549,18 @@ impl ArbiterClient {
         }
     }
 
-    /// Whether the arbiter, if it responds, records `region` as the home or as in sync. The caller waits for a change of
-    /// that, so this also asks for a read.
+    /// Whether the arbiter records `region` as the home or as the standby in sync. Returns false while the arbiter does not
+    /// respond. The caller is waiting for the record to change, so this function also requests an early read.
     pub(crate) fn may_depend_on(&self, region: &str) -> bool {
         self.is_read_wanted.store(true, Ordering::Relaxed);
         let State { machine, error, .. } = &*self.state.lock();
-        let record = machine.record().filter(|_| error.is_none());
-        record.is_some_and(|it| it.home == region || it.in_sync.as_deref() == Some(region))
+        error.is_none()
+            && machine.record().is_some_and(|record| {
+                record.home == region || record.in_sync.as_deref() == Some(region)
+            })
     }
 
+    /// Handles a heartbeat of the home. Returns for how long this site promises not to take over, or `None` if it gives no promise.
     pub(crate) fn answer_heartbeat(&self, heartbeat: Heartbeat) -> Option<Duration> {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -536,12 +568,13 @@ impl ArbiterClient {
         state.machine.promise(now, heartbeat)
     }
 
-    /// Whether the standby in `region` can have revisions that clients were promised to keep.
+    /// Whether the standby in `region` may have stored revisions that clients were told are durable.
     pub(crate) fn may_have_confirmed(&self, region: &str) -> bool {
         let machine = &self.state.lock().machine;
         match machine.policy().standbys {
             RequiredStandbys::Any => self.config.is_synchronous(),
-            // A new hub requires all standbys. While none is in sync, its predecessor may have accepted any.
+            // A new hub requires all standbys, so consult the arbiter's record too. If that names no standby as in sync, the
+            // previous hub may have accepted the confirmation of any standby.
             RequiredStandbys::All(required) => {
                 required.contains(region)
                     && machine.record().is_none_or(|record| match &record.in_sync {
@@ -615,7 +648,7 @@ impl ArbiterClient {
         }
     }
 
-    /// Counts the site's etcd as healthy, although work that is expected to end blocks it.
+    /// Counts the site's etcd as healthy, although a large call or a defragmentation blocks it for now.
     pub(crate) fn note_busy(&self) {
         self.update(Machine::handle_busy);
     }
@@ -637,7 +670,7 @@ impl ArbiterClient {
         self.state.lock().machine.superseded_by()
     }
 
-    /// Whether a home has sent a heartbeat within one lease.
+    /// Whether a home has sent a heartbeat within the last lease period.
     pub(crate) fn receives_heartbeats(&self) -> bool {
         self.state
             .lock()
@@ -656,7 +689,7 @@ impl ArbiterClient {
             })
     }
 
-    /// Claims the record and waits for the home's lease to expire. Returns the new epoch, or `None` if
+    /// Claims the next epoch in the arbiter's record, and waits for the home's lease to expire. Returns the new epoch, or `None` if
     /// the claim was not granted in time.
     pub(crate) async fn claim(&self, claim: Claim, topology: Topology) -> Option<Epoch> {
         self.update(|machine, _| machine.set_claim(Some((claim, topology))));
@@ -708,8 +741,11 @@ impl ArbiterClient {
             arbiter_round_trip_seconds: self.round_trips.lock().longest().as_secs_f64(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
             home_renews: automatic && machine.home_renews(Instant::now()),
-            lease_seconds: (automatic && machine.home_epoch().is_some())
-                .then_some(rest.as_secs_f64()),
+            lease_seconds: if automatic && machine.home_epoch().is_some() {
+                Some(rest.as_secs_f64())
+            } else {
+                None
+            },
             home_lease_seconds: self.lease().as_secs_f64(),
             takeover_seconds: (with_drift(self.lease()) + machine.wait_for_home(Instant::now()))
                 .as_secs_f64(),
@@ -750,7 +786,7 @@ fn needs_no_standby(policy: &Policy) -> bool {
     matches!(&policy.standbys, RequiredStandbys::All(regions) if regions.is_empty())
 }
 
-/// `known` is the site's epoch.
+/// Sends `request` to one endpoint of the arbiter. `known` is the site's epoch, which limits the epoch that a read accepts.
 async fn call(
     endpoint: &Endpoint,
     cluster_id: u64,
@@ -798,13 +834,14 @@ async fn read_record(
     Ok(Response::Read(Some(record), version))
 }
 
+/// Parses the arbiter's record. Returns `None` if it is malformed, or has values that no hub would write.
 fn parse(value: &[u8], known: Epoch) -> Option<Record> {
     let record: Record = serde_json::from_slice(value).ok()?;
     let epoch_max = known.max(clock_epoch(unix_ms())).get() + EPOCH_STEP_MAX;
-    (value.len() <= RECORD_BYTES_MAX
+    let is_plausible = value.len() <= RECORD_BYTES_MAX
         && record.epoch.get() <= epoch_max
-        && record.lease_ms <= LEASE_MS_MAX)
-        .then_some(record)
+        && record.lease_ms <= LEASE_MS_MAX;
+    is_plausible.then_some(record)
 }
 
 #[cfg(test)]

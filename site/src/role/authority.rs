@@ -1,5 +1,16 @@
-//! Decides who may serve. Each state machine stores its result in [`Facts`], and [`decide`] derives the
-//! [`Authority`] from all of them. The order of the updates does not matter: a missing fact closes the hub.
+//! Decides whether this hub may serve. The result is the [`Authority`], which the gate enforces on every call.
+//!
+//! The decision has four inputs: the hub election, the site's role, the home's lease at the arbiter, and the check that etcd has
+//! lost no revisions. Each comes from a different task. If each task switched a part of the hub on and off, safety would depend on
+//! the order of those switches. Instead:
+//!
+//! 1. Each task stores its result in [`Facts`].
+//! 2. After every change, the pure function [`decide`] derives the authority from all facts.
+//! 3. [`Publisher`] publishes the authority.
+//!
+//! A missing fact never lets the hub serve, so the order of the updates does not matter. A result also must never count for another
+//! epoch, or for another *tenure* (one period in which this hub is elected). Each result is therefore stored inside its [`Tenure`],
+//! together with its epoch.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,11 +32,11 @@ use crate::{metrics::HUB_SERVING, role::machine::Role};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) election: Election,
-    /// The highest epoch of any authentic record.
+    /// The highest epoch of any authentic topology record that this process has seen.
     pub(crate) newest_epoch: Epoch,
     /// The number of [`WritePause`](crate::serve::gate::pause::WritePause) guards.
     pub(crate) pauses: usize,
-    /// How many of those have seen all writes finish.
+    /// How many of those guards have seen all writes in flight finish.
     pub(crate) drained_pauses: usize,
     /// The process is shutting down.
     pub(crate) is_stopping: bool,
@@ -47,22 +58,22 @@ pub(crate) enum Election {
 pub(crate) struct Tenure {
     /// Distinguishes the tenures of this process.
     number: u64,
-    /// In the past while etcd is slow.
+    /// The end of the election's validity. It is in the past while etcd is too slow to confirm the election.
     pub(crate) valid_until: Deadline,
-    /// etcd is too full for an election, so another hub may serve too.
+    /// Whether the hub serves without an election, because etcd is too full to hold one. Another hub may then serve too.
     pub(crate) is_fallback: bool,
     pub(crate) role: Role,
     pub(crate) has_read_record: bool,
     /// The arbiter's result, and the epoch that it applies to.
     pub(crate) policy: Option<(Epoch, Policy)>,
-    /// The comparison with the standbys, and the epoch that it applies to.
+    /// The result of the check that etcd has lost no revisions, and the epoch that it applies to.
     pub(crate) history: Option<(Epoch, History)>,
 }
 
 /// What the arbiter protocol allows the home to release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Policy {
-    /// The end of the home's lease. Without an arbiter, it has none.
+    /// The end of the home's lease. Without an arbiter, the lease never ends.
     pub(crate) lease: Deadline,
     /// In synchronous mode, these standbys must store a revision before it is released.
     pub(crate) standbys: RequiredStandbys,
@@ -116,6 +127,7 @@ pub(crate) fn decide(facts: &Facts) -> Authority {
     };
     let policy = of_epoch(&tenure.policy, cluster.epoch);
     let history = of_epoch(&tenure.history, cluster.epoch);
+    // A higher epoch exists, so another site may already be the home.
     if facts.newest_epoch > cluster.epoch {
         return Authority::Closed;
     }
@@ -138,7 +150,7 @@ pub(crate) fn decide(facts: &Facts) -> Authority {
     }
 }
 
-/// Returns a result that was determined for `epoch`, or else the default, which allows nothing.
+/// Returns the value in `result` if it was determined for `epoch`. Otherwise returns the default, which allows nothing.
 fn of_epoch<T: Clone + Default>(result: &Option<(Epoch, T)>, epoch: Epoch) -> T {
     let result = result.as_ref().filter(|(of, _)| *of == epoch);
     result.map(|(_, value)| value.clone()).unwrap_or_default()
@@ -148,7 +160,7 @@ fn of_epoch<T: Clone + Default>(result: &Option<(Epoch, T)>, epoch: Epoch) -> T 
 pub(crate) struct Publisher {
     facts: Mutex<(Facts, u64)>,
     state: watch::Sender<HubState>,
-    /// The value of `state`, for readers that must not hold its lock.
+    /// A copy of the value in `state`, so that readers need not hold the channel's lock.
     snapshot: Mutex<Arc<HubState>>,
     connections: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Wakes the task that compares the cluster's history with the standbys'.
@@ -156,7 +168,8 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// `connections` counts the connections to etcd whose responses can reach clients.
+    /// Creates a publisher whose authority is closed. `connections` returns how many connections to etcd have been opened whose
+    /// responses can reach clients.
     pub(crate) fn new(connections: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
         gauge!(HUB_SERVING).set(0.0);
         Arc::new(Self {
@@ -168,7 +181,7 @@ impl Publisher {
         })
     }
 
-    /// Receivers are not woken when a deadline is extended before it has passed.
+    /// Subscribes to changes of the state. Receivers are not woken when a deadline is extended before it has passed.
     pub(crate) fn subscribe(&self) -> watch::Receiver<HubState> {
         self.state.subscribe()
     }
@@ -178,12 +191,16 @@ impl Publisher {
         self.snapshot.lock().clone()
     }
 
-    /// The current state. Updates wait until it is dropped, and they hold the arbiter's lock and that of the facts.
+    /// Returns the current state, and blocks all updates until the result is dropped.
+    ///
+    /// A blocked update holds the lock of the facts, and possibly the arbiter client's lock. The caller must take neither lock
+    /// meanwhile.
     pub(crate) fn block_updates(&self) -> watch::Ref<'_, HubState> {
         self.state.borrow()
     }
 
-    /// See [`History::holds`].
+    /// Returns how many connections to etcd have been opened. A new connection invalidates the history check (see
+    /// [`History::holds`]).
     pub(crate) fn connections(&self) -> u64 {
         (self.connections)()
     }
@@ -206,14 +223,14 @@ impl Publisher {
             if wakes {
                 gauge!(HUB_SERVING).set(f64::from(new.authority.epoch().is_some()));
             }
-            // Under the same lock, so that no reader sees the new state and then the old one.
+            // Update the copy under the channel's lock, so that no reader sees the new state and then the old state.
             *self.snapshot.lock() = Arc::new(new.clone());
             *old = new;
             wakes
         });
     }
 
-    /// Begins a tenure, without a role.
+    /// Begins a tenure. The hub stays closed until the site's role is determined.
     pub(crate) fn elect(self: &Arc<Self>) -> TenureHandle {
         let number = {
             let count = &mut self.facts.lock().1;
@@ -234,7 +251,8 @@ impl Publisher {
     }
 }
 
-/// Whether `new` differs from `old` only in deadlines that nobody can be waiting for.
+/// Whether `new` differs from `old` only by extending deadlines that have not passed yet. No call can be waiting for such a change,
+/// so it need not wake any receiver.
 fn extends(old: &HubState, new: &HubState, now: Instant) -> bool {
     let mut old = old.clone();
     if let Authority::Serve { validity, .. } = &mut old.authority {
@@ -253,8 +271,8 @@ fn extends(old: &HubState, new: &HubState, now: Instant) -> bool {
     old == *new
 }
 
-/// Access to one tenure. After that tenure has ended, it changes nothing, so a driver that is still stopping
-/// cannot affect the next one.
+/// Reads and changes the facts of one tenure. After that tenure has ended, updates have no effect, so a driver that is still
+/// stopping cannot affect the next tenure.
 #[derive(Clone)]
 pub(crate) struct TenureHandle {
     publisher: Arc<Publisher>,
@@ -263,7 +281,7 @@ pub(crate) struct TenureHandle {
 }
 
 impl TenureHandle {
-    /// Returns the default after the tenure has ended.
+    /// Applies `read` to the tenure. Returns the default value if the tenure has ended.
     pub(crate) fn read<T: Default>(&self, read: impl FnOnce(&Tenure) -> T) -> T {
         self.publisher.read(|facts| {
             facts
@@ -289,7 +307,7 @@ impl TenureHandle {
         self.read(|tenure| tenure.valid_until.extended_by(grace).covers(Instant::now()))
     }
 
-    /// Whether no other hub of the site is elected at this instant.
+    /// Whether this hub is certainly the site's only elected hub at this instant.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.read(|tenure| !tenure.is_fallback && tenure.valid_until.covers(Instant::now()))
     }
@@ -390,8 +408,8 @@ mod tests {
         assert_eq!(publisher.state().authority, Authority::Closed);
     }
 
-    /// Readers take the lock of the standbys both before and after they read the state. If an update had to wait for one,
-    /// and the next reader for the update, the three would wait for ever.
+    /// Readers take the lock of the standbys both before and after they read the state. If an update had to wait for a reader, and
+    /// the next reader had to wait for that update, the three would deadlock.
     #[test]
     fn reader_of_the_state_blocks_no_update() {
         let publisher = Publisher::new(|| 0);

@@ -1,8 +1,16 @@
 //! Elects one of a site's hubs through the site's own etcd cluster (decision 0014).
 //!
-//! A standby must not get revisions of its own, so the election uses only leases without keys. A hub
-//! claims the election lease by granting it with a random number, its *ticket*, encoded in the TTL. A hub
-//! that resigns grants a second lease, the *release token*, which lets one successor start without waiting.
+//! Only one hub may serve a site's cluster, because a switchover must track every write in progress. etcd's own election does not
+//! fit: it writes keys, and a standby must have no revision that the home lacks. But granting and revoking a lease without keys
+//! goes through raft and creates no revision. So the election uses only leases:
+//!
+//! - The *election lease* has a fixed id. A hub claims it by granting it with a random number, the hub's *ticket*, added to a TTL
+//!   of decades. The lease never expires, and its TTL shows who holds it.
+//! - The holder renews the lease. Other hubs see in the remaining TTL when the renewals stop, and then revoke and claim the lease.
+//! - A hub that resigns grants a second lease, the *release token*. The one hub that succeeds in revoking the token may start
+//!   without waiting.
+//!
+//! This file makes the calls to etcd. `machine` makes the decisions, and explains why two hubs are never elected at once.
 
 mod machine;
 #[cfg(test)]
@@ -33,7 +41,7 @@ const TICKETS: u32 = 1 << 31;
 /// Added to the ticket, so that the lease never expires.
 const TTL_BASE_S: i64 = 1_000_000_000;
 
-/// The TTL of an election lease that no hub replaces. It encodes no ticket.
+/// The TTL of an election lease that [`close_election`] has granted. It encodes no ticket, and no hub replaces such a lease.
 const CLOSED_TTL_S: i64 = TTL_BASE_S + TICKETS as i64;
 
 /// The TTL of a release token. A successor that starts later waits as it would after a crash.
@@ -50,14 +58,15 @@ pub(crate) struct Election {
     member: usize,
     machine: Machine,
     started: Instant,
-    /// Grows with the duration of the last read, so that a slow cluster gets no additional load.
+    /// How long to wait before a read is repeated at the next member. It grows with the duration of the last read, so that a slow
+    /// cluster gets no additional load.
     hedge_delay: Duration,
     next_read: Instant,
     next_renewal: Instant,
-    /// The lease's id in the last successful read, and when that ended.
+    /// The election lease's id, and the time when the last successful read ended.
     last_read: Option<(LeaseId, Instant)>,
     revision: Revision,
-    /// When this hub has first read the ticket of the present holder.
+    /// When this hub first read the ticket of the current holder.
     holder_since: Instant,
 }
 
@@ -106,7 +115,7 @@ impl Election {
 
     /// Waits until the next read is due, reads the lease, and claims it if it is vacant. Cancel-safe.
     ///
-    /// `gone_hub` returns when a hub that has since ended last reported that it was elected.
+    /// If an elected hub's process is known to have ended, `gone_hub` returns when that hub last reported that it was elected.
     pub(crate) async fn step(
         &mut self,
         mut candidacy: Candidacy,
@@ -130,7 +139,7 @@ impl Election {
         if reading.lease.map(|lease| lease.ticket) != self.machine.holder() {
             self.holder_since = Instant::now();
         }
-        // A ticket that has appeared later belongs to its successor.
+        // A ticket that appeared after the ended hub's last report belongs to that hub's successor, which must not be replaced.
         candidacy.is_holder_gone = gone_hub().is_some_and(|elected| self.holder_since <= elected);
         let command = self
             .machine
@@ -165,13 +174,16 @@ impl Election {
         self.machine.has_ticket() && time >= self.next_renewal
     }
 
-    /// Keeps this hub's lease from looking idle while its member is behind, for up to `election_grace`.
+    /// Renews this hub's election lease while a read is slow, for up to `election_grace`.
     ///
-    /// The other hubs read at their own members, so they see no slowness. They would replace this hub, which fails all its
-    /// writes in flight. A member passes a renewal on to etcd's leader without catching up, unless it is frozen or cut off.
-    /// A renewal elects nobody, so safety does not depend on this.
+    /// The read may be slow only because this hub's etcd member is behind. The other hubs read at their own members, so they see no
+    /// slowness. They would find the lease idle and replace this hub, which fails all its writes in flight. A member passes a
+    /// renewal on to etcd's leader without catching up first, unless it is frozen or cut off. A renewal elects no hub, so safety
+    /// does not depend on this function.
     async fn renew_during_slow_read(&self) -> Infallible {
-        if let Some((id, read_at)) = self.last_read.filter(|_| self.machine.has_ticket()) {
+        if let Some((id, read_at)) = self.last_read
+            && self.machine.has_ticket()
+        {
             let renewing = async {
                 loop {
                     sleep(self.timeouts.election_renewal).await;
@@ -188,7 +200,7 @@ impl Election {
         loop {
             command = match command {
                 Command::TakeToken(ticket) => {
-                    // Only one revocation succeeds, so only one hub skips the wait.
+                    // Only one revocation of the release token succeeds, so only one hub skips the wait for its predecessor.
                     if member
                         .lease_revoke(LeaseId::for_hub_election(ticket))
                         .await?
@@ -212,7 +224,8 @@ impl Election {
         }
     }
 
-    /// Returns the first response. Earlier attempts continue, because the cluster may only be slow.
+    /// Reads the lease, and tries the next member whenever a read fails or is slow. Returns the first success. Earlier attempts
+    /// continue, because the cluster may only be slow.
     async fn read_from_any(&self) -> Result<LeaseRead, CallError> {
         let mut attempts = FuturesUnordered::new();
         let mut member = self.member;
@@ -233,8 +246,10 @@ impl Election {
         }
     }
 
-    /// etcd's leader answers lease lookups from its memory. The read of a key makes the lookup linearizable:
-    /// it proves that this leader was still current after `sent`.
+    /// Reads the election lease linearizably at one member, and renews it if that is due.
+    ///
+    /// etcd's leader answers lease lookups from its memory, even if it has been deposed. So this function first reads a key, which
+    /// proves that the leader was still current after `sent`, and then requires the same raft term from the lookup.
     async fn read(&self, member: usize) -> Result<LeaseRead, CallError> {
         let cluster = &self.members[member];
         let sent = Instant::now();
@@ -268,7 +283,8 @@ impl Election {
             let token = cluster.lease_time_to_live(LeaseId::for_hub_election(ticket), false);
             lease = Some(Lease {
                 ticket,
-                // etcd rounds the remaining time down to seconds.
+                // etcd rounds the remaining time down to seconds, so only a difference above one proves a full second without a
+                // renewal.
                 is_idle: state.granted_ttl.saturating_sub(state.remaining_ttl) > 1,
                 is_released: !self.machine.has_ticket() && token.await?.is_some(),
             });
@@ -291,7 +307,7 @@ pub async fn close_election(cluster: &Cluster, region: &str) -> Result<(), CallE
 }
 
 fn new_ticket() -> Ticket {
-    // A simulation's seed must determine it.
+    // In tests the ticket comes from the seeded generator, so that a simulation is reproducible.
     if cfg!(test) {
         return fastrand::u32(..TICKETS);
     }

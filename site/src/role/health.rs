@@ -1,6 +1,8 @@
-//! Decides whether a site's cluster is healthy enough to become the home.
+//! The health of a site's etcd cluster, and whether that cluster is healthy enough to become the home.
 //!
-//! A move is refused only for problems that would cause harm right after it. The rest are warnings.
+//! The site's elected hub collects a [`SiteHealth`] every second (`tenure::monitor`), and reports it to the home. The checks before
+//! a move and the status use the same methods, so they cannot disagree. A move is refused only for a problem that would cause harm
+//! right after the move. All other problems are warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::role::refusal::{Refusal, rebuild_commands, refuse};
 
 const QUOTA_WARNING_PERCENT: u64 = 80;
-/// A new home needs free space immediately for the writes of its clients.
+/// A switchover is refused if the target uses this much of its quota, because a new home needs space for writes at once.
 const QUOTA_REFUSAL_PERCENT: u64 = 95;
 const VERIFICATION_DAYS_MAX: u64 = 7;
 const FREE_SPACE: &str = "Compact and defragment it or raise --quota-backend-bytes, run `etcdctl alarm disarm`, then retry";
@@ -27,15 +29,16 @@ pub struct SiteHealth {
     pub(crate) members: Vec<Result<MemberHealth, String>>,
     /// The URLs of `members`.
     pub(crate) urls: Vec<String>,
-    /// The quota in bytes that the hub enforces. The members then report a higher one.
+    /// The quota in bytes that the hub enforces for a managed etcd. The members then report a higher quota.
     pub(crate) space_quota: Option<u64>,
     /// Whether the operator runs the cluster, so that clients can reach it without a gateway.
     #[serde(default)]
     pub is_external: bool,
-    /// Whether clients could only read and delete here, because of that quota. Moves still work.
+    /// Whether clients could only read and delete here, because the database has reached `space_quota`. Moves still work.
     #[serde(default)]
     pub(crate) is_full: bool,
-    /// The same because the keys nearly fill the memory of a machine in these sites.
+    /// The sites that have a machine whose memory the keys nearly fill. While there is such a site, clients can only read and
+    /// delete.
     #[serde(default)]
     pub(crate) short_of_memory: BTreeSet<String>,
     pub(crate) verified: Option<VerifySummary>,
@@ -43,9 +46,9 @@ pub struct SiteHealth {
     pub(crate) auth: Option<bool>,
     /// Why the site lacks the home's users, or cannot send its own.
     pub(crate) users_problem: Option<String>,
-    /// The lowest limits of any member, if known.
+    /// The lowest limits on the size of a request that any member has, if known.
     pub(crate) limits: Option<RequestLimits>,
-    /// The sites whose etcd rejects the JWTs that this site's accepts. Only the home checks that.
+    /// The sites whose etcd rejects JWTs that this site's etcd accepts. Only the home checks this.
     #[serde(default)]
     pub(crate) tokens_rejected_by: BTreeMap<String, TokenRejection>,
 
@@ -61,16 +64,16 @@ pub struct SiteHealth {
 /// What a member of a site's cluster reports about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberHealth {
-    /// Its release of etcd.
+    /// The member's version of etcd.
     pub version: String,
-    /// Whether it is the cluster's leader.
+    /// Whether the member is the cluster's leader.
     pub is_leader: bool,
-    /// The size of its database file, to which the quota applies.
+    /// The size of the member's database file, to which the quota applies.
     pub db_bytes: u64,
     pub(crate) db_in_use: u64,
-    /// etcd reports its quota since 3.6.
+    /// The member's quota in bytes. etcd reports it since 3.6.
     pub(crate) db_quota: Option<u64>,
-    /// Its alarms, and the lack of a leader.
+    /// The errors in the member's status: its alarms, and the lack of a leader.
     pub errors: Vec<String>,
 }
 
@@ -78,9 +81,10 @@ pub struct MemberHealth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TokenRejection {
-    /// It cannot verify the token.
+    /// etcd cannot verify the token's signature.
     Signature,
-    /// Its auth revision is higher than the token's. Copying a change of users can take more steps than making it.
+    /// etcd's auth revision is higher than the token's. That can happen on a standby, because copying a change of users can take
+    /// more steps than the original change.
     Revision,
 }
 
@@ -138,18 +142,19 @@ impl SiteHealth {
         };
     }
 
-    /// Whether the cluster cannot commit a write. One failed check may only have seen a leader election.
+    /// Whether the cluster cannot commit a write. That takes two failed checks, because a single failure may be a leader election.
     pub(crate) fn cannot_commit(&self) -> bool {
         self.failed_checks >= 2
     }
 
     /// Checks that this site can be the target of a switchover from `home`.
     ///
-    /// Its etcd may be older. Otherwise the home could not return to an adopted cluster after a restart of its hub.
+    /// The target may run an older etcd than the home. Otherwise the home could not return to an adopted cluster after a restart of
+    /// its hub.
     pub(crate) fn check_target(&self, region: &str, home: &Self) -> Result<(), Refusal> {
         if let Some(problem) =
             self.space_problem(region, home.oldest_member(), QUOTA_REFUSAL_PERCENT)
-            // The clients of a full home lose nothing.
+            // If the home is already full, its clients are no worse off at a full target.
             && !home.is_full
         {
             return refuse(problem.describe().text, self.space_advice());
@@ -218,7 +223,8 @@ impl SiteHealth {
         }
         match self.check_intact(region) {
             Err(Refusal { reason, .. }) => Some(Problem::SiteNotWritable { reason }),
-            Ok(()) => self.is_at_quota().then_some(out_of_space),
+            Ok(()) if self.is_at_quota() => Some(out_of_space),
+            Ok(()) => None,
         }
     }
 
@@ -321,7 +327,8 @@ impl SiteHealth {
     }
 
     pub(crate) fn auth_warning(&self, region: &str, home_auth: Option<bool>) -> Option<String> {
-        (self.auth == Some(false) && home_auth != Some(false)).then(|| {
+        let would_disable_auth = self.auth == Some(false) && home_auth != Some(false);
+        would_disable_auth.then(|| {
             format!("{region}'s etcd has authentication disabled, so every client could read and write every key")
         })
     }
@@ -332,12 +339,13 @@ impl SiteHealth {
         self.space_quota.or(reported.min())
     }
 
-    /// Whether a move to `region` would end the JWTs that are signed outside etcd, as a change of users does.
+    /// Whether a move to `region` would invalidate the JWTs that are signed outside etcd, as a change of users does.
     pub fn move_ends_signed_tokens(&self, region: &str) -> bool {
         self.tokens_rejected_by.get(region) == Some(&TokenRejection::Revision)
     }
 
-    /// Describes what clients of this home would miss at the `standby` in `region`, and the flags that it needs.
+    /// Compares the etcd settings of the `standby` in `region` with this home's. Returns what would stop working for clients after
+    /// a move there, and the flags that would fix it.
     pub fn settings_warning(&self, region: &str, standby: &Self) -> Option<Problem> {
         let mut effects = Vec::new();
         let mut flags = Vec::new();
@@ -351,7 +359,8 @@ impl SiteHealth {
             effects.push("does not accept requests as large as the home's");
             flags.push(missing);
         }
-        // A managed home's default exceeds that of etcd, so only an operator's own cluster shows what clients need.
+        // A managed home's default quota exceeds etcd's default. So the home's quota shows what clients need only if the operator
+        // runs the home's etcd.
         if let Some((own, theirs)) = self.quota().zip(standby.quota())
             && theirs < own
             && self.space_quota.is_none()
@@ -380,8 +389,8 @@ impl SiteHealth {
         let own = self.oldest_member()?;
         let old = &own.version;
         let new = &member.version;
-        (own.major_minor() < member.major_minor())
-            .then(|| format!("{region}'s etcd ({old}) is older than {other}'s ({new})"))
+        let is_older = own.major_minor() < member.major_minor();
+        is_older.then(|| format!("{region}'s etcd ({old}) is older than {other}'s ({new})"))
     }
 
     fn space_advice(&self) -> &'static str {
@@ -391,6 +400,7 @@ impl SiteHealth {
         }
     }
 
+    /// Returns a problem if a member uses at least `percent` of its quota, or if the data of `home` would not fit into it.
     fn space_problem(
         &self,
         region: &str,
@@ -403,7 +413,8 @@ impl SiteHealth {
                 Some(home) if home.db_in_use > quota => home.db_in_use,
                 _ => member.db_bytes,
             };
-            (needed.saturating_mul(100) / quota.max(1) >= percent).then(|| Problem::ShortOfSpace {
+            let is_short = needed.saturating_mul(100) / quota.max(1) >= percent;
+            is_short.then(|| Problem::ShortOfSpace {
                 site: region.to_owned(),
                 needed_mib: needed >> 20,
                 quota_mib: quota >> 20,

@@ -1,15 +1,17 @@
-//! Sends a request to one member of a cluster, and to the others only if that one is slow.
+//! Hedged requests: sends a request to one member of an etcd cluster, and to the other members only if the first is slow.
+//!
+//! The requests to the arbiter and the probes of the home's etcd use this, so that one frozen member cannot cause a failover.
 
 use std::time::Duration;
 
 use futures_util::future::select_ok;
 use tokio::time::sleep;
 
-/// How long one member may take before the others get the same request. It may be frozen.
+/// How long the first member may take before the other members get the same request.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// Calls the member `first`, and all others if it has not succeeded within [`HEDGE_DELAY`]. Without `first`, calls all
-/// at once. Returns the first success and its member.
+/// Calls the member `first`, and all other members if `first` has not succeeded within [`HEDGE_DELAY`]. If `first` is `None`, calls
+/// all members at once. Returns the index of the first member that succeeded, and its result.
 pub(crate) async fn first_response<T, E, F: Future<Output = Result<T, E>>>(
     members: usize,
     first: Option<usize>,

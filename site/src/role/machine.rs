@@ -1,8 +1,34 @@
-//! The state machine that decides a site's role. It has no I/O and no clock.
+//! The state machine that decides whether a site is the home or a standby. It has no I/O and no clock.
 //!
-//! A site leads only because of the topology record in its own cluster. A record from a peer can only demote
-//! it. After a crash, or a write with an unknown outcome, the site reads its record and decides again, so
-//! both cases share one recovery path.
+//! The *topology record* is a key in each site's etcd. It names the home and the *epoch*, a number that increases with each move of
+//! the home. The site's elected hub runs this machine in `control::driver`, which sends it [`Event`]s and performs its
+//! [`Command`]s. A site that serves as the home *leads*.
+//!
+//! # Starting
+//!
+//! 1. Read the record in the site's own cluster. If it names another home, start the mirror and follow that home.
+//! 2. Otherwise ask the other sites for a newer epoch, because a failover may have happened meanwhile.
+//! 3. Save the epoch in the state file, promote the cluster, and lead.
+//!
+//! After a crash, or after a write with an unknown outcome, the site reads its record and decides again. Both cases share this one
+//! path.
+//!
+//! # Switchover
+//!
+//! 1. The home pauses writes, and writes a record called the *fence*.
+//! 2. The home *drains*: it waits for the writes in flight, and for the target to mirror the last revision.
+//! 3. The home writes a *hand-over*, a record that names the target. Until then, the home can roll the switchover back.
+//! 4. The hand-over reaches the target's cluster through the mirror. The target stops the mirror, and writes the first record of
+//!    the next epoch.
+//!
+//! A *failover* is the last step without a hand-over.
+//!
+//! # What must never happen
+//!
+//! - A site leads because of a record that a peer has sent. Such a record can only demote the site.
+//! - A site leads an epoch after it has seen a higher epoch, or before the epoch is in its state file.
+//! - The home accepts writes again after a hand-over that may have been applied.
+//! - A demoted home starts its mirror while writes of clients are still in flight.
 
 use std::collections::BTreeMap;
 
@@ -49,21 +75,22 @@ pub(crate) struct MachineConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOutcome {
     Applied(Revision),
-    /// The record or the guard has changed since it was read.
+    /// The record, or the mirror's guard key, has changed since it was read.
     Conflict,
-    /// The cluster rejected it, or it was never sent. It was not applied and never will be.
+    /// The cluster rejected the write, or the write was never sent. It was not applied and never will be.
     Rejected,
-    /// It may have been applied, or may still be.
+    /// The write may have been applied, or may still be applied.
     Unknown,
 }
 
+/// An input of the state machine.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     /// The process started, with the epoch and the record from the state file.
     Started(Epoch, Option<Topology>),
-    /// An operator has ended all epochs before this one. Follows [`Event::Started`] at once.
+    /// An operator's recovery has ended all epochs before this epoch. This event directly follows [`Event::Started`].
     Recovered(Epoch),
-    /// The site has no authentic record, and a recovery continues from this one of an earlier epoch.
+    /// The site has no authentic record, and a recovery continues from the given record of an earlier epoch.
     Salvaged(Topology),
     /// All other sites have responded, or `peer_wait` has passed.
     PeersQueried,
@@ -77,7 +104,7 @@ pub(crate) enum Event {
     CertificateChanged,
     /// The arbiter can no longer record a removed site as in sync.
     SitesLeft,
-    /// The same sites as before have these hubs.
+    /// The addresses of the hubs have changed. The set of sites is the same as before.
     HubsChanged(BTreeMap<String, Vec<String>>),
     WriteFinished(WriteOutcome),
     /// The state file has this epoch.
@@ -97,16 +124,18 @@ pub(crate) enum Event {
         id: String,
     },
     Failover,
-    /// A failover to which the arbiter has granted this epoch, and whether it keeps all that clients have seen.
+    /// Starts a failover with the epoch that the arbiter has granted. The flag says whether this site has every revision that a
+    /// client has seen.
     Claimed(Epoch, bool),
-    /// The cluster was restored, and has the original history up to this revision. With an arbiter, it has been
-    /// granted this epoch.
+    /// Starts an epoch on a restored cluster, which has the original history up to this revision. The epoch is given if an arbiter
+    /// or a recovery has chosen it.
     Adopt(Revision, Option<Epoch>),
     /// The arbiter has recorded another home with this epoch, whose topology record has not arrived. A home also
     /// steps down this way before it adopts its restored cluster.
     Superseded(Epoch),
 }
 
+/// An action that the driver must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Read,
@@ -114,7 +143,8 @@ pub(crate) enum Command {
         record: Topology,
         /// The current record's mod revision, or zero if there is none.
         expect: Revision,
-        /// The record starts an epoch, so the mirror's guard must be unchanged too.
+        /// Whether the record starts an epoch. The write then also requires the mirror's guard key to be unchanged, so that no late
+        /// transaction of the mirror can shift the epoch's first revision.
         takes_over: bool,
     },
     /// Save the record in the state file.
@@ -124,7 +154,7 @@ pub(crate) enum Command {
     Drain,
     StartMirror,
     StopMirror,
-    /// Remove the standby's marker lease, and lift the lockout of direct clients.
+    /// Remove the lease that marks the cluster as a standby, and give write access back to clients that use etcd directly.
     Promote,
 }
 
@@ -173,6 +203,7 @@ enum State {
     Following,
 }
 
+/// Why a record is being written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     /// The fence or the hand-over of a switchover that clients are waiting for.
@@ -182,6 +213,7 @@ enum Purpose {
     Other,
 }
 
+/// Why the site takes over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Takeover {
     /// The record makes this site the home.
@@ -202,7 +234,7 @@ pub(crate) struct Machine {
     local: Option<(Topology, Revision)>,
     /// The local cluster's revision when `local` was read.
     revision: Revision,
-    /// The local record before a client deleted it.
+    /// The local record as it was before a client deleted it.
     deleted: Option<Topology>,
     /// The newest record from a peer, the state file or `deleted`.
     newest_known: Option<Topology>,
@@ -210,7 +242,7 @@ pub(crate) struct Machine {
     epoch: Epoch,
     /// The highest epoch in the state file.
     persisted_epoch: Epoch,
-    /// The revision of a write that the previous read did not include.
+    /// The revision of this site's last write of the record, if the previous read did not include that write.
     missed_write: Option<Revision>,
     // These three flags are not part of `State`: they are independent, and keep their values across states.
     peers_queried: bool,
@@ -221,7 +253,8 @@ pub(crate) struct Machine {
 /// The revision of a new cluster.
 const EMPTY_REVISION: Revision = Revision::new(1);
 
-/// Without an arbiter, an adopted cluster skips the epochs of about nine failovers that its site may have missed.
+/// Without an arbiter, a restored cluster skips this many epochs when it becomes the home. That is enough for about nine failovers
+/// that its site may have missed.
 const UNSEEN_EPOCHS: u64 = 90_000;
 
 impl Machine {
@@ -242,7 +275,7 @@ impl Machine {
         }
     }
 
-    /// Must be called before the first [`Event::Read`].
+    /// Sets the local cluster's id. Must be called before the first [`Event::Read`].
     pub(crate) fn set_cluster_id(&mut self, cluster_id: u64) {
         self.config.cluster_id = cluster_id;
     }
@@ -277,8 +310,9 @@ impl Machine {
             self.stage(),
             Stage::Following | Stage::SteppingDown | Stage::TakingOver
         );
-        (!is_standby && record.epoch >= self.epoch && record.leads(&self.config.region))
-            .then_some(record)
+        let is_home =
+            !is_standby && record.epoch >= self.epoch && record.leads(&self.config.region);
+        is_home.then_some(record)
     }
 
     /// Returns the cluster id that all of the installation's records have.
@@ -444,14 +478,16 @@ impl Machine {
     fn store_read(&mut self, local: Option<(Topology, Revision)>, at: Revision) {
         self.revision = at;
         let previous = std::mem::replace(&mut self.local, local);
-        if let Some((deleted, _)) = previous.filter(|_| self.local.is_none()) {
+        if self.local.is_none()
+            && let Some((deleted, _)) = previous
+        {
             self.store_if_newer(&deleted);
             self.deleted = Some(deleted);
         }
     }
 
-    /// The home pauses if someone else has replaced its record. It rewrites a deleted record without
-    /// pausing.
+    /// Handles a read at the home. The home pauses writes if someone else has replaced its record. If the record was deleted, the
+    /// home rewrites it without pausing.
     fn check_own_record(
         &mut self,
         local: Option<(Topology, Revision)>,
@@ -462,13 +498,18 @@ impl Machine {
         if local == self.local {
             return Vec::new();
         }
-        // Either the read started before the write, or etcd was restored. A second read shows which.
+        // The read does not include this site's last write. Either the read started before the write, or etcd was restored. A
+        // second read shows which.
         if at < written && missed != Some(written) {
             self.missed_write = Some(written);
             return vec![Command::Read];
         }
         self.store_read(local, at);
-        let foreign = self.record().filter(|_| self.state == State::Leading);
+        let foreign = if self.state == State::Leading {
+            self.record()
+        } else {
+            None
+        };
         let pause = foreign.map(|foreign| Command::SetRole(Role::Paused(foreign.clone())));
         pause.into_iter().chain(self.decide()).collect()
     }
@@ -500,18 +541,20 @@ impl Machine {
                 }
                 None => self.start_promotion(),
             },
-            // The switchover was abandoned, so roll it back.
+            // The record is a fence, but no switchover is running any more. Roll it back.
             Phase::Fenced { .. } => self.reopen(&record),
         }
     }
 
-    /// Returns the newest known record if it is in `local`'s epoch and supersedes `local`. This happens if
-    /// peers received a fence that etcd did not store, or if a record was deleted. Peers act on the returned
-    /// record, so the home must write a newer one, or step down if the returned record is a hand-over.
+    /// Returns the newest known record if it is in `local`'s epoch and supersedes `local`.
+    ///
+    /// This happens if peers received a fence that etcd did not store, or if a record was deleted. Peers act on the returned
+    /// record. So the home must write an even newer record, or step down if the returned record is a hand-over.
     fn newer_than(&self, local: &Topology) -> Option<&Topology> {
         let known = self.newest_known.as_ref()?;
-        ((known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local))
-            .then_some(known)
+        let is_newer =
+            (known.epoch, &known.home) == (local.epoch, &local.home) && known.supersedes(local);
+        is_newer.then_some(known)
     }
 
     /// Chooses the next state if the cluster has no record: the installation is new, the record was deleted,
@@ -531,7 +574,8 @@ impl Machine {
             Some(_) => return self.follow(),
             None if self.epoch > Epoch::ZERO => None,
             None if self.config.configured_home != *region => return self.follow(),
-            // The base does not matter: the first epoch has no predecessor to diverge from.
+            // This is a new installation. The base revision does not matter, because the first epoch has no predecessor to diverge
+            // from.
             None => Some(Topology::first(
                 region,
                 EMPTY_REVISION,
@@ -548,6 +592,7 @@ impl Machine {
         }
     }
 
+    /// Writes a successor of `record` in which no switchover is in progress, with the configured sites.
     fn reopen(&mut self, record: &Topology) -> Vec<Command> {
         let record = record.with_sites(&self.config.sites);
         self.write(record.with_phase(Phase::Open), Purpose::Other)
@@ -573,7 +618,7 @@ impl Machine {
         outcome: WriteOutcome,
     ) -> Vec<Command> {
         let WriteOutcome::Applied(at) = outcome else {
-            // A hand-over that may have been applied is the point of no return.
+            // After a hand-over that may have been applied, the target may already lead, so writes must not resume.
             let can_roll_back =
                 outcome == WriteOutcome::Rejected || !self.is_own_hand_over(&record);
             let mut commands = Vec::new();
@@ -606,6 +651,7 @@ impl Machine {
         commands
     }
 
+    /// Starts to lead, if the epoch is saved and the cluster is promoted. Otherwise a later event calls this function again.
     fn lead(&mut self) -> Vec<Command> {
         let record = self.home_record();
         if self.persisted_epoch < self.epoch || !self.is_promoted || record.epoch < self.epoch {
@@ -615,6 +661,7 @@ impl Machine {
         self.enter(State::Leading, [Command::SetRole(Role::Leading(record))])
     }
 
+    /// Makes the site a standby of the newest known home.
     fn follow(&mut self) -> Vec<Command> {
         self.is_promoted = false;
         let records = [self.record(), self.newest_known.as_ref()]
@@ -648,7 +695,7 @@ impl Machine {
         record.home == self.config.region && matches!(record.phase, Phase::HandedOver { .. })
     }
 
-    /// If etcd has been down since the start, send clients to the last known home.
+    /// Sends clients to the last known home, if this site's etcd has been down since the start.
     fn follow_known_home(&self) -> Vec<Command> {
         match (&self.state, &self.local, &self.newest_known) {
             (State::Unreachable, None, Some(known))
@@ -677,7 +724,7 @@ impl Machine {
         let demote = Command::SetRole(Role::Standby(record.clone()));
         let next = match self.stage() {
             Stage::Reading | Stage::Writing | Stage::TakingOver => Vec::new(),
-            // The new role cancels a running drain, so start another.
+            // The new role cancels a running drain, so start another drain.
             Stage::Leading | Stage::Draining | Stage::SteppingDown => {
                 self.writes_in_flight = true;
                 self.enter(State::SteppingDown, [Command::Drain])
@@ -689,8 +736,8 @@ impl Machine {
         [vec![demote, Command::Persist(record)], next].concat()
     }
 
-    /// Abandons the switchover and accepts writes at once, because a full or slow cluster may not store
-    /// the rollback for a long time. That is safe: no site takes over from a fence alone.
+    /// Abandons the switchover and accepts writes at once, because a full or slow cluster may not store the rollback for a long
+    /// time. That is safe, because no site takes over because of a fence alone.
     fn resume_writes(&mut self, fenced: &Topology) -> Vec<Command> {
         if fenced.epoch < self.epoch {
             return Vec::new();
@@ -700,6 +747,7 @@ impl Machine {
         vec![Command::SetRole(Role::Leading(open))]
     }
 
+    /// Writes the hand-over once the home has drained and the target has mirrored the last revision.
     fn hand_over_if_ready(
         &mut self,
         drained: Option<Revision>,
@@ -722,10 +770,13 @@ impl Machine {
         // The cluster has no record if a client deleted it and the home failed before rewriting it. In that
         // case, prefer the deleted record: a peer's record may belong to a different history.
         let fallback = self.deleted.as_ref().or(self.newest_known.as_ref());
-        let Some(record) = self
-            .record()
-            .or(fallback.filter(|_| self.revision > EMPTY_REVISION))
-        else {
+        // An empty cluster has none of the home's data, so it must not take over.
+        let fallback = if self.revision > EMPTY_REVISION {
+            fallback
+        } else {
+            None
+        };
+        let Some(record) = self.record().or(fallback) else {
             return self.follow();
         };
         let region = &self.config.region;
@@ -740,7 +791,7 @@ impl Machine {
         if !is_lossless && cause == Takeover::ByRecord {
             return self.follow();
         }
-        // The new epoch must exceed every epoch seen, even one that this cluster has not mirrored.
+        // The new epoch must exceed every epoch seen, even an epoch that this cluster has not mirrored.
         let above = self.epoch.max(record.epoch);
         let record = record.with_sites(&self.config.sites);
         let base = self.revision.next();

@@ -1,7 +1,8 @@
-//! The operator's pause of automatic failover and repair (decision 0023).
+//! The operator's pause of automatic failover and repair, set by `meridian move pause` (decision 0023).
 //!
-//! Every hub stores the latest setting in its state directory, whether or not it is elected. Hubs exchange it with
-//! the arbiter, with the hubs of their site and with the home, so it depends on no site's etcd.
+//! An operator pauses before stopping the home's etcd on purpose, for example to restore a backup. The setting therefore cannot
+//! live in a site's etcd. Instead, every hub stores it in its state directory, whether or not the hub is elected. Hubs exchange the
+//! setting with the arbiter, with the other hubs of their site and with the home, and the later setting wins.
 
 use std::{
     io,
@@ -19,18 +20,19 @@ use crate::role::arbiter::store::{Contents, Endpoint, Entry};
 
 const FILE: &str = "pause.json";
 
-/// How far a serial may be ahead of the clock. Without a limit, a forged one could outrank every later command.
+/// How far a setting's `serial` may be ahead of the clock. Without a limit, a forged serial could outrank every later command.
 const AHEAD_MAX_MS: i64 = 86_400_000;
 
-/// The home confirms the setting every second, and the arbiter within a second of a request.
+/// How long [`Pause::refresh`] waits. The home sends its setting every second, and a hub reads the arbiter's within a second when a
+/// task is waiting.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The result of one `move pause` or `move resume`. The greater of two settings is the later one.
+/// The result of one `move pause` or `move resume`. Settings are ordered, and the greater setting is the later one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Setting {
-    /// The time of the command in milliseconds, or more if the previous setting had a later time.
+    /// The Unix time of the command in milliseconds. It is raised above the previous setting's serial if necessary.
     serial: i64,
-    /// The start of the pause in Unix seconds.
+    /// The start of the pause in Unix seconds, or `None` after `move resume`.
     paused_since: Option<u64>,
 }
 
@@ -53,7 +55,8 @@ pub(crate) struct Pause {
 }
 
 impl Pause {
-    /// Reads the file. A damaged one counts as a pause, until another hub or the arbiter provides the setting.
+    /// Reads the setting from its file in `dir`. A damaged file counts as a pause, until another hub or the arbiter provides the
+    /// setting.
     pub(crate) fn open(dir: &Path) -> Self {
         let file = dir.join(FILE);
         let setting = match std::fs::read(&file) {
@@ -80,7 +83,7 @@ impl Pause {
         self.get().paused_since.is_some()
     }
 
-    /// Waits briefly for the next confirmation. A hub that has just returned may have missed a pause.
+    /// Waits briefly until the home or the arbiter next sends its setting. A hub that was down or cut off may have missed a pause.
     pub(crate) async fn refresh(&self) {
         self.is_awaited.store(true, Ordering::Relaxed);
         let _ = timeout(CONFIRMATION_TIMEOUT, self.confirmed.notified()).await;
@@ -129,7 +132,7 @@ impl Pause {
         Ok(())
     }
 
-    /// Exchanges the setting with the arbiter. After a success both have the later one.
+    /// Exchanges the setting with the arbiter. After a success, this hub and the arbiter both have the later setting.
     pub(crate) async fn exchange(
         &self,
         endpoint: &Endpoint,

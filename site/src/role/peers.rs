@@ -1,4 +1,7 @@
-//! The requests of the home's hub to the elected hub of another site.
+//! The requests that the home's hub sends to the elected hub of a standby site.
+//!
+//! Requests and responses are JSON, and travel over the links between the hubs. `SiteHandle::respond` handles them at the standby.
+//! A sender gets `None` both if the standby is unreachable and if it declines the request.
 
 use std::time::Duration;
 
@@ -20,29 +23,29 @@ use crate::{
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PeerRequest {
-    /// Asks for a promise not to take over. The response is its length.
+    /// Asks the site to promise that it will not take over. The response is the duration of the promise.
     Heartbeat(Heartbeat),
-    /// Asks to store the grant of a lease, or without `ttl` its revocation, which the home made at or before
-    /// the position. The response is empty.
+    /// Asks the site to store the grant of an etcd lease, or its revocation if `ttl` is `None`. The home made the change at or
+    /// before `epoch` and `revision`. The response is empty.
     Lease {
         id: i64,
         ttl: Option<i64>,
         epoch: Epoch,
         revision: i64,
     },
-    /// Asks to copy all of the home's leases, before a switchover. The response is empty.
+    /// Asks the site to copy all of the home's leases, before a switchover. The response is empty.
     CopyLeases,
-    /// Asks to compact the site's cluster as far as the home's. The response is empty.
+    /// Asks the site to compact its cluster as far as the home's. The response is empty.
     Compact { epoch: Epoch, revision: i64 },
-    /// The response is the later of this setting and the site's.
+    /// Sends the operator's pause of automatic failover. The response is the later of this setting and the site's own setting.
     Pause(Setting),
-    /// The response is a [`SiteHealth`].
+    /// Asks for the health of the site's cluster. The response is a [`SiteHealth`].
     Health,
-    /// The response is whether the site's cluster has these users.
+    /// Sends the home's etcd users. The response is whether the site's cluster has these users.
     Users(Update),
-    /// The response is whether the site's etcd accepts this JWT of the home's hub, or why not.
+    /// Asks the site to try a JWT of the home's hub. The response is whether the site's etcd accepts the token, or why not.
     CheckToken { epoch: Epoch, token: String },
-    /// The response is a [`Batch`] with the site's own logins after the cursor.
+    /// Sends the home's logins of clients. The response is a [`Batch`] with the site's own logins since the cursor `after`.
     Logins {
         epoch: Epoch,
         batch: Batch,
@@ -51,7 +54,7 @@ pub(crate) enum PeerRequest {
 }
 
 impl PeerRequest {
-    /// The change and the position of a [`PeerRequest::Lease`].
+    /// Converts the fields of a [`PeerRequest::Lease`] into the change and its position in the log.
     pub(crate) fn lease(
         id: i64,
         ttl: Option<i64>,

@@ -1,7 +1,12 @@
 //! Reads, writes and watches the topology record in the site's own cluster.
 //!
-//! Every write is a compare-and-swap and is sent once. It also deletes the mirror's guard key (see
-//! `parity::guard`), so that the guard's version restarts at the same revision on the home and its standbys.
+//! The topology record is a signed key that names the home and the epoch. `role::machine` decides what to write, and the driver
+//! calls the functions here. Clients of etcd can overwrite or delete the key, so a record without a valid signature counts as
+//! absent.
+//!
+//! Every write is a compare-and-swap and is sent only once. The write also deletes the *guard*, the key that the mirror updates
+//! with each revision that it replays (`parity::guard` in the standby crate). The guard's version therefore restarts at the same
+//! revision on the home and on its standbys.
 
 use std::time::Duration;
 
@@ -20,7 +25,7 @@ use tonic::Code;
 
 use crate::role::machine::WriteOutcome;
 
-/// etcd gives up on a proposal after 7 s.
+/// The timeout for one call. It exceeds the 7 s after which etcd gives up on a proposal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How many recent revisions to search for an overwritten record. Few revisions follow a hand-over or a lost record,
@@ -35,7 +40,7 @@ pub(crate) struct LocalState {
     pub(crate) revision: Revision,
     pub(crate) cluster_id: u64,
     pub(crate) guard: Guard,
-    /// Whether a mirror or a site wrote the last revisions, and no client did.
+    /// Whether a mirror or a hub wrote the last revisions, and no client did.
     pub(crate) is_mirrored: bool,
 }
 
@@ -45,7 +50,8 @@ impl LocalState {
         self.record
             .as_ref()
             .map_or(0, |(record, _)| match &record.signature {
-                // The base of the first epoch is 1, also in an installation that has started from a backup.
+                // The base of the first epoch is always 1, even if the installation started from a backup. The record's create
+                // revision shows where that epoch really began.
                 Some(signature) if record.epoch == meridian_revlog::Epoch::FIRST => {
                     signature.key.create_revision
                 }
@@ -53,11 +59,12 @@ impl LocalState {
             })
     }
 
-    /// Returns the last mirrored revision, if someone else has written later ones.
+    /// Returns the last mirrored revision, if a client has written later revisions directly to this cluster.
     pub(crate) fn direct_writes_after(&self) -> Option<Revision> {
         let mirrored = self.guard.mod_revision;
-        (mirrored > Revision::ZERO && mirrored < self.revision && !self.is_mirrored)
-            .then_some(mirrored)
+        let has_direct_writes =
+            mirrored > Revision::ZERO && mirrored < self.revision && !self.is_mirrored;
+        has_direct_writes.then_some(mirrored)
     }
 }
 
@@ -89,7 +96,7 @@ pub(crate) async fn read(
     })
 }
 
-/// Whether a mirror or a bootstrap has left its marker lease on the cluster.
+/// Whether the cluster has the marker: a reserved lease that a mirror or a bootstrap grants on a standby, and a promotion revokes.
 pub(crate) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
     Ok(
         with_timeout(meridian_standby::leases::current_hold(cluster))
@@ -98,8 +105,10 @@ pub(crate) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
     )
 }
 
-/// Searches etcd's history up to `last` for a hand-over in `saved`'s epoch that was deleted or overwritten
-/// before the site stored it. The target has seen that hand-over, so this site must not lead again.
+/// Searches etcd's history up to `last` for a hand-over in the epoch of `saved`, the record in the state file.
+///
+/// A hand-over is the record with which a switchover names the next home. A client may have deleted or overwritten it before this
+/// site saved it. The target has still received that hand-over, so this site must not lead again.
 pub(crate) async fn find_hand_over(
     cluster: &Cluster,
     trust: &Trust,
@@ -166,10 +175,10 @@ pub(crate) async fn revision(cluster: &Cluster) -> Result<Revision, CallError> {
     Ok(with_timeout(cluster.read_index()).await?.revision)
 }
 
-/// Signs `record`. Returns it with the mod revision to use in the compare-and-swap, or `None` if the key
-/// has changed since `expect`. A forged value does not count as a change: it is overwritten.
+/// Signs `record`. Returns it with the mod revision to use in the compare-and-swap, or `None` if the key has changed since the
+/// revision `expect`. A forged value does not count as a change, and is overwritten.
 ///
-/// `takes_over` is set for the first record of an epoch, which is written at its base revision.
+/// `takes_over` is set for the first record of an epoch, which is written at the epoch's base revision.
 pub(crate) async fn sign(
     cluster: &Cluster,
     trust: &Trust,
@@ -190,7 +199,8 @@ pub(crate) async fn sign(
         Some(_) => return Ok(None),
         None if expect != Revision::ZERO => return Ok(None),
         None if takes_over => (KeyVersion::created_at(Revision::new(record.base)), expect),
-        // The signature covers the create revision, which is not known before the key exists.
+        // The signature covers the key's create revision, which is not known before the key exists. So create the key with an empty
+        // value first.
         None => {
             let created =
                 with_timeout(cluster.commit_step(&[&replace_record(Bytes::new(), expect)])).await?;
@@ -229,8 +239,10 @@ fn replace_record(value: Bytes, expect: Revision) -> Step {
     }
 }
 
-/// Replaces the record that was written at `expect`. A takeover also passes the guard that it has read. The
-/// write then fails if a late mirror transaction was applied first, and otherwise blocks all later ones.
+/// Replaces the record, if it still has the mod revision `expect`.
+///
+/// A takeover also passes the mirror's `guard` as it has read it. The write then fails if a late transaction of the mirror was
+/// applied first. Otherwise the write makes all later transactions of the mirror fail.
 pub(crate) async fn write(
     cluster: &Cluster,
     record: &Topology,
@@ -271,7 +283,7 @@ pub(crate) async fn watch(cluster: &Cluster, changed: impl Fn()) {
     loop {
         let watch_once = async {
             let from = revision(cluster).await?.next();
-            // Covers changes from before the watch.
+            // The record may have changed before the watch starts.
             changed();
             let key = KeyRange::from_wire(KEY, &[]);
             let mut changes = with_timeout(cluster.home().watch_range(key, from)).await?;
@@ -290,6 +302,7 @@ pub(crate) async fn watch(cluster: &Cluster, changed: impl Fn()) {
     }
 }
 
+/// Limits a call to the site's etcd to [`CALL_TIMEOUT`]. After a timeout, the outcome of the call is unknown.
 pub(crate) async fn with_timeout<T, E: From<CallError>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
@@ -408,8 +421,8 @@ mod tests {
         let local = read(&site.cluster).await.unwrap();
         let (record, at) = local.record.clone().unwrap();
         let base = local.revision.next();
-        // The failed home rolled back a move and then accepted a write. The mirror's transaction for the
-        // rollback was lost, and the one for the write is still in flight.
+        // The failed home rolled back a move and then accepted a write. The mirror's transaction for the rollback was lost, and its
+        // transaction for the write is still in flight.
         let rollback = commit(base, (KEY, &record.with_phase(Phase::Open).to_bytes()));
         let late = Step {
             expect: local.guard.after(&rollback).conditions(),

@@ -1,8 +1,8 @@
-//! Why a site's role may not change.
+//! The error that the checks before a switchover, a failover or a recovery return, and advice that several of them share.
 
 use meridian_advice::Advice;
 
-/// A failed check.
+/// A failed check: why the move is refused, and what the operator can do about it.
 #[derive(Debug)]
 pub(crate) struct Refusal {
     pub(crate) reason: String,
@@ -13,7 +13,7 @@ pub(crate) fn retry_later() -> String {
     format!("Check `{}`, then retry", Advice::Status)
 }
 
-/// The commands that replace a site's data with the home's, for messages.
+/// Returns the text that names the commands which replace a site's data with the home's.
 pub(crate) fn rebuild_commands() -> String {
     format!(
         "`{}` if `init` or `join` has set up the site's etcd, and otherwise `{}`",

@@ -1,4 +1,8 @@
 //! Copies the elected hub's state directory to the site's other hubs, so that any of them can replace it.
+//!
+//! The directory holds the state file, with the highest epoch that the site has seen, and the result of the last verification. The
+//! elected hub exports both as a [`StateCopy`], `control::siblings` sends the copy, and the other hubs import it. An import never
+//! lowers the epoch, because a successor with an older epoch could serve as a home that has been replaced.
 
 use std::{fs, path::PathBuf};
 
@@ -21,7 +25,7 @@ pub(crate) struct StateCopy {
     verification: Option<String>,
 }
 
-/// A hub's state directory. It must not be changed through this type while the site's driver runs.
+/// A hub's state directory. While this hub is elected, its driver owns the files, and they must not be changed through this type.
 #[derive(Clone, Debug)]
 pub(crate) struct StateDir {
     path: PathBuf,
@@ -52,7 +56,7 @@ impl StateDir {
         self.open().await?.save_record(record).await
     }
 
-    /// Returns a value that changes with the files of a [`StateCopy`].
+    /// Returns a value that changes whenever a file of a [`StateCopy`] changes.
     pub(crate) async fn fingerprint(&self) -> Option<[u64; 2]> {
         let dir = self.path.clone();
         let digest = move |name| fnv1a(&fs::read(dir.join(name)).unwrap_or_default());

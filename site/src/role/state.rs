@@ -1,7 +1,10 @@
-//! The site's state file, `site.json`.
+//! The site's state file, `site.json`, in which a hub stores the highest epoch that it has seen.
 //!
-//! The file is replaced atomically, and its epoch never decreases. A site whose file is damaged could serve
-//! an epoch that has ended, so it needs the arbiter, the other sites or an operator before it leads.
+//! The topology record in etcd is not enough: a client can delete it, and etcd can be down or restored from a backup. With the
+//! file, a former home still knows after a restart that its epoch has ended.
+//!
+//! The file is replaced atomically, and its epoch never decreases. A site whose file is damaged could serve an epoch that has
+//! ended, so it needs the arbiter, the other sites or an operator before it serves as the home.
 
 use std::{
     fs, io,
@@ -26,7 +29,7 @@ pub(crate) struct Contents {
     v: u32,
     /// The highest epoch seen.
     pub(crate) epoch: Epoch,
-    /// That epoch's record, in case it is deleted from etcd.
+    /// The topology record of `epoch`, in case the record is deleted from etcd.
     pub(crate) record: Option<Topology>,
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
     pub(crate) mismatch: Option<String>,
@@ -38,7 +41,7 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// The epoch is not zero, so that the site does not start a new installation.
+    /// Returns the contents that replace a damaged file. The epoch is not zero, so that the site does not start a new installation.
     fn damaged() -> Self {
         Self {
             v: VERSION,
@@ -48,9 +51,11 @@ impl Contents {
         }
     }
 
-    /// Whether `record` should replace the saved one. Within an epoch, any later record except a fence is
-    /// saved. A [`Phase::Open`] record is saved because it may be signed with a newer certificate. A hand-over
-    /// is saved so that a former home cannot lead again if the record in its cluster becomes unusable.
+    /// Whether `record` should replace the saved record.
+    ///
+    /// Within an epoch, every later record is saved except a fence, which only pauses writes for a switchover. A [`Phase::Open`]
+    /// record is saved because it may be signed with a newer certificate. A hand-over is saved so that a former home cannot lead
+    /// again if the record in its cluster becomes unusable.
     pub(crate) fn is_older_than(&self, record: &Topology) -> bool {
         let is_later = self
             .record
@@ -81,7 +86,7 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// Reads the file. A missing file is a new site.
+    /// Reads the file in `dir`. A missing file means that the site is new.
     pub(crate) fn open(dir: &Path) -> Result<Self, StateError> {
         let path = dir.join(FILE);
         let io = |error| StateError::Io(path.clone(), error);
@@ -106,8 +111,10 @@ impl StateFile {
         })
     }
 
-    /// Drops a record that is not authentic. The epoch is kept unless it exceeds [`EPOCH_MAX`]. Keeping it
-    /// is safe, because an epoch alone cannot make the site lead. It also stops a former home from leading again.
+    /// Drops the saved record if it is not authentic.
+    ///
+    /// The epoch is kept unless it exceeds [`EPOCH_MAX`]. Keeping the epoch is safe, because an epoch alone cannot make the site
+    /// lead. It also stops a former home from leading again.
     pub(crate) fn verify(&self, trust: &Trust) {
         let mut contents = self.contents.lock();
         contents.record = contents
@@ -132,7 +139,7 @@ impl StateFile {
         self.contents.lock().mismatch.clone()
     }
 
-    /// Saves `record`, unless the file has a newer one.
+    /// Saves `record`, unless the file has a newer record.
     pub(crate) async fn save_record(&self, record: Topology) -> Result<(), StateError> {
         self.update(move |contents| {
             if contents.is_older_than(&record) {
@@ -167,8 +174,8 @@ impl StateFile {
     }
 }
 
-/// Limits disk operations to one blocking thread. A caller that times out cannot stop its thread, so
-/// without a limit each retry on a hung disk would use another one.
+/// Limits disk operations to one blocking thread. A caller that times out cannot stop its thread, so without a limit each retry on
+/// a hung disk would occupy another thread.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskSlot(Arc<tokio::sync::Mutex<()>>);
 
@@ -194,7 +201,8 @@ fn is_from_a_later_release(bytes: &[u8]) -> bool {
 
 fn parse(bytes: &[u8]) -> Option<Contents> {
     let contents: Contents = serde_json::from_slice(bytes).ok()?;
-    (contents.v == VERSION).then_some(contents)
+    let is_supported = contents.v == VERSION;
+    is_supported.then_some(contents)
 }
 
 fn write(dir: &Path, contents: &Contents) -> io::Result<()> {

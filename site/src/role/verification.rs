@@ -1,5 +1,7 @@
-//! Keeps the result of the last `mirror verify` across restarts and moves. An I/O error loses only that
-//! result.
+//! Stores the result of the last verification, which compares a standby's keys with the home's, in the hub's state directory.
+//!
+//! The checks before a move use the result, so it must survive restarts and moves. It is saved with the id of the verified cluster,
+//! and does not apply to a rebuilt cluster. An I/O error is only logged, because it loses nothing but that result.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,7 @@
-//! The leases that change while a switchover copies the others.
+//! Collects the etcd leases that are granted or revoked while a switchover copies all leases to its target.
+//!
+//! The gate adds the ids (`Leases::track_changes`). `moves::leases` takes them, and sends the current state of each lease to the
+//! target.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +16,7 @@ impl ChangedLeases {
         self.0.lock().len()
     }
 
-    /// Returns the leases, and starts again without any.
+    /// Returns the collected leases, and continues with an empty set.
     pub(crate) fn take(&self) -> BTreeSet<LeaseId> {
         std::mem::take(&mut self.0.lock())
     }

@@ -1,8 +1,23 @@
-//! Enforces the [`Authority`] on every call, from other nodes and from this process.
+//! The gate: the one place where a hub checks that it may serve a call, from another node or from its own process.
 //!
-//! Before a call arrives here, the link has confined it to its node's prefixes, and the engine has checked the quotas.
-//! The gate rejects calls that would administer a managed etcd, or touch the hub election. [`Gate::route`] then reads the
-//! authority, checks the call's token, and waits for its turn at etcd. There, a unary call passes the [`LAYERS`].
+//! etcd executes whatever it receives, even after this hub has lost its election or the site has stopped being the home. The
+//! [`Authority`] states what the hub may do right now, and the gate enforces it. A call takes these steps:
+//!
+//! 1. The gate rejects a call that would administer a managed etcd, or touch the leases of the hub election.
+//! 2. [`Gate::route`] reads the authority. The call then goes to this hub's cluster, is forwarded to the hub that serves, or waits.
+//! 3. A call for this hub's cluster has its auth token checked, and waits for its turn at etcd.
+//! 4. A unary call passes the [`LAYERS`] on its way to etcd, and the response passes them on its way back.
+//! 5. The gate reads the authority again, and holds the response until its revision is *released*. In synchronous mode, that means
+//!    that the required standbys have stored the revision.
+//!
+//! Before a call arrives here, the link has confined it to its node's key prefixes, and the engine has checked the quotas.
+//!
+//! These things must never happen:
+//!
+//! - A client gets a response that etcd produced at a time that the hub's authority does not cover. `permit::Checks` lists the
+//!   exceptions.
+//! - A client sees a revision that is not released.
+//! - A write that may have reached etcd is sent again. Only a lock or campaign request that was cancelled is repeated.
 
 mod administration;
 mod keepalive;
@@ -69,7 +84,20 @@ use crate::{
     users::state::UserState,
 };
 
-/// A request passes these from first to last, and its response from last to first.
+/// The steps of a unary call to this hub's cluster. A request passes them from first to last, and its response from last to first.
+///
+/// An error in a layer skips all remaining layers, and a layer can delay the response. The order follows from that:
+///
+/// 1. `RequestSize` is first, so that it measures the request as the client sent it.
+/// 2. `Release` is the last layer that acts on the response. It checks the authority after every other wait. It may also send a
+///    copy of the response early, so all changes to the response must have been made.
+/// 3. `Identity` changes the response's header, so it must see the response before `Release` does.
+/// 4. `UserChanges` can wait for standbys, so it must also see the response before `Release` checks the authority.
+/// 5. `Space` can reject a request, and can change or fail a response. So it lies between `Release` and the last two layers.
+/// 6. `SendDeadline` puts the end of the authority on a write. It can reject the write, so it precedes `Audit`.
+/// 7. `LeaseTtls` must record each grant and revocation that etcd has made, so it sees the response before any layer that can fail.
+/// 8. `Audit` is next to etcd. It counts a write only when no layer can reject it any more, and records the write's revision before
+///    any layer can delay the response.
 const LAYERS: [&dyn Layer; 8] = [
     &layers::RequestSize,
     &release::Release,
@@ -81,20 +109,20 @@ const LAYERS: [&dyn Layer; 8] = [
     &layers::Audit,
 ];
 
-/// Limits the total size of held responses. One response counts as at most half of this.
+/// The limit for the total size of the responses that wait for their release. One response counts as at most half of this.
 const HELD_BYTES_MAX: usize = 512 << 20;
 
-/// The `--max-request-bytes` that the docs recommend. It applies until the actual flags are known.
+/// The `--max-request-bytes` that the docs recommend. It applies until the standbys' actual limits are known.
 const ASSUMED_REQUEST_BYTES: usize = 1_577_000;
 
-/// Maximum time that a call waits for a lease or a standby, before it is sent and again afterwards. Long enough
+/// The longest time that a call waits for the home's lease or for a standby, before it is sent and again afterwards. Long enough
 /// for a failover, or for the site to replace a lost standby.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for a request without a deadline. Shorter than the 4 s that a node waits for a read index.
+/// Like [`RELEASE_TIMEOUT`], for a request without a deadline of its own. Shorter than the 4 s that a node waits for a read index.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// The way to the hub that serves, while that is another one.
+/// The connection to the hub that serves, while that is another hub.
 pub(crate) struct Uplink {
     pub(crate) home: Arc<dyn Home>,
     pub(crate) is_connected: watch::Receiver<bool>,
@@ -119,9 +147,9 @@ pub(crate) struct Gate {
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
     writes_in_flight: watch::Sender<usize>,
-    /// Whether the current pause has cancelled a lock request.
+    /// Whether the current pause of writes has cancelled a lock request.
     has_cancelled_lock: AtomicBool,
-    /// When the pause of the last switchover ends at the latest.
+    /// The latest time at which the most recent switchover stops pausing writes.
     pause_ends: Mutex<Instant>,
     waiting: WaitingCalls,
     held_bytes: Semaphore,
@@ -179,7 +207,8 @@ impl Gate {
         self.authority.state().authority == Authority::Forward
     }
 
-    /// Makes a unary call. The response to a read waits for its release only if it `is_for_client`.
+    /// Makes a unary call. A read that is not `is_for_client`, such as a mirror's, waits neither for a release nor for the home's
+    /// lease.
     async fn call(&self, call: Call, is_for_client: bool) -> Result<Reply, CallError> {
         let malformed = |error| {
             CallError::new(
@@ -194,7 +223,8 @@ impl Gate {
             nested_ops,
             needs_space,
         } = Inspection::of(&call).map_err(malformed)?;
-        // etcd has no permissions for leases, and the hub cannot rely on the gateways' own check.
+        // Clients must not touch the leases of the hub election. etcd has no permissions for leases, and the hub cannot rely on the
+        // gateways' own check.
         if changes_election {
             return Err(EtcdError::PERMISSION_DENIED.into());
         }
@@ -206,14 +236,15 @@ impl Gate {
         };
         let request = AdmissionRequest {
             class,
-            // A read is harmless until its response leaves.
+            // Only a write needs a valid election before it is sent. For a read, the check before the response leaves is enough.
             checks: Checks {
                 election: class.is_write(),
                 ..checks
             },
             standbys: match call.durability {
                 Durability::Standby if self.standbys.exist() => Some(Condition::STANDBY),
-                _ => (is_write && !call.is_unreplicated()).then_some(Condition::Writable),
+                _ if is_write && !call.is_unreplicated() => Some(Condition::Writable),
+                _ => None,
             },
             call: Some(&call),
             deadline: call.deadline,
@@ -238,7 +269,8 @@ impl Gate {
             .await
     }
 
-    /// Enforces [`Call::spares_reserved_keys`]. The lookup need not wait for a release: no client sees its result.
+    /// Fails unless the lease that `call` revokes has no reserved keys, as [`Call::spares_reserved_keys`] demands. The lookup need
+    /// not wait for a release, because no client sees its result.
     async fn check_unreserved(&self, call: &Call) -> Result<(), CallError> {
         let LeaseRevokeRequest { id } = decode(call.message.clone())?;
         let lookup = Call {
@@ -332,7 +364,7 @@ impl Home for Gate {
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
-        // A hub has no delegate to share the request with.
+        // Only a region's delegate combines the requests of several nodes. A hub has no delegate, so it makes the request itself.
         let kind = match kind {
             ReadIndex::Shared => ReadIndex::Anonymous,
             kind => kind,
@@ -347,7 +379,8 @@ impl Home for Gate {
             .await
     }
 
-    /// Unlike a read index, this does not wait for a release: the gateway waits for its replica instead.
+    /// Returns the last change of each prefix with local reads. Unlike a read index, the result does not wait for a release: the
+    /// gateway waits until its replica has those revisions instead.
     async fn floors(&self, kind: ReadIndex) -> Result<Floors, CallError> {
         let local = |permit: Permit| async move {
             if !self.standbys.offers_floors() {
@@ -390,10 +423,14 @@ impl Home for Gate {
             let policy = self.etcd.auth_policy(request).await?;
             self.release_query(&permit, Revision::ZERO, QUERY_TIMEOUT)
                 .await?;
-            // With `move.lockout`, a switchover revokes permissions on this cluster. Do not return that policy:
-            // gateways would cancel their clients' watches.
+            // With `move.lockout`, a switchover revokes permissions on this cluster. Do not return the policy in that state,
+            // because gateways would cancel their clients' watches.
             let leads = self.authority.state().authority.leads();
-            leads.then_some(policy).ok_or_else(home_moving)
+            if leads {
+                Ok(policy)
+            } else {
+                Err(home_moving())
+            }
         };
         self.query(local, || self.uplink.home.auth_policy(request))
             .await
@@ -403,7 +440,8 @@ impl Home for Gate {
         self.target().stamps(request).await
     }
 
-    /// Not held back: mirrors need it, and a gateway confirms a `false` result with a read index.
+    /// The result does not wait for a release. Mirrors need it in order to start, and a gateway confirms a `false` result with a
+    /// read index.
     async fn auth_enabled(&self) -> Result<bool, CallError> {
         self.query(
             |_| self.etcd.auth_enabled(),
@@ -413,7 +451,8 @@ impl Home for Gate {
     }
 }
 
-/// The error for a call that a check has held back for too long, or else a standby.
+/// Returns the error for a call that has waited too long: for the check that `failure` names, or for a standby if `failure` is
+/// `None`.
 fn not_released(failure: Option<Failure>, outcome: Outcome) -> CallError {
     let problem = match (failure, outcome) {
         (Some(Failure::Election), Outcome::Unknown) => return CallError::connection_lost(),
@@ -432,7 +471,8 @@ fn not_released(failure: Option<Failure>, outcome: Outcome) -> CallError {
     CallError::new(Code::Unavailable, text, outcome)
 }
 
-/// A query's deadline is this hub's and not the client's, so it ends with etcd's own timeout.
+/// Reports an expired deadline of a query as etcd's own timeout error, because this hub has set that deadline and the client has
+/// not.
 fn query_error(error: CallError) -> CallError {
     match (error.code, error.outcome) {
         (Code::DeadlineExceeded, Outcome::NotSent) => {

@@ -1,4 +1,16 @@
-//! Which revisions the home's hub hides, so that gateways can read some prefixes without asking it (decision 0033).
+//! The hub's side of *local reads*: linearizable reads of selected prefixes that gateways serve without a round trip (decision
+//! 0033).
+//!
+//! The setting [`LocalReads`] names the prefixes and a wait W. Writers then pay for what readers save:
+//!
+//! 1. The home's hub *holds* each revision that changes such a prefix for W after it has seen the revision in the log. No client
+//!    sees a held revision or any later revision, not even the writer.
+//! 2. Gateways regularly probe the hub. The response has a *floor* for each prefix: the revision of its last change.
+//! 3. A gateway serves a read locally if it sent a probe less than W ago, and its replica has reached that probe's floor.
+//!
+//! This is linearizable because any change that a client has seen was committed at least W earlier, and so before the probe. A
+//! revision must therefore never be released early. That includes a new hub, which releases nothing for W because gateways may
+//! still rely on its predecessor's responses.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -13,11 +25,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Each key of each revision is compared with every prefix, and every probe carries them all.
+/// The most prefixes. The limit is low because each key of each revision is compared with every prefix, and every probe carries
+/// them all.
 const PREFIXES_MAX: usize = 32;
 const PREFIX_BYTES_MAX: usize = 256;
 
-/// Below [`Timeouts::release_stall`](crate::Timeouts), and far below the timeouts of clients.
+/// The longest wait. It is below [`Timeouts::release_stall`](crate::Timeouts), and far below the timeouts of clients.
 const WAIT_MS_MAX: u32 = 400;
 
 /// The share of time for which the log was held is an average over about this long.
@@ -29,7 +42,7 @@ const AVERAGE_OVER: Duration = Duration::from_secs(30);
 pub struct LocalReads {
     /// The prefixes of etcd keys.
     pub prefixes: Vec<String>,
-    /// How long each change of those keys stays hidden.
+    /// How long each change of those keys stays hidden from clients.
     pub wait_ms: u32,
     /// The wait before the last change of this setting. Gateways may still rely on it when another hub takes over.
     pub previous_wait_ms: u32,
@@ -73,13 +86,11 @@ impl LocalReads {
             value: serde_json::to_vec(&setting).expect("it has no map").into(),
             lease: LeaseId::NONE,
         }];
-        // The put is acknowledged only when no gateway relies on the previous wait any more.
-        ops.extend(
-            setting
-                .prefixes
-                .is_empty()
-                .then(|| WriteOp::Delete { key: key.clone() }),
-        );
+        // To turn local reads off, put an empty setting before deleting the key. The hub acknowledges that put only when no gateway
+        // relies on the previous wait any more.
+        if setting.prefixes.is_empty() {
+            ops.push(WriteOp::Delete { key: key.clone() });
+        }
         let mut revision = old.map_or(Revision::ZERO, |old| old.mod_revision());
         for op in ops {
             let key = key.clone();
@@ -133,17 +144,18 @@ pub struct LocalReadsStatus {
     pub held_share: f64,
 }
 
-/// The holds of one history of the home's log.
+/// Which revisions the hub is holding back. The hub starts with new holds in each epoch, and after etcd has lost revisions.
 pub(crate) struct Holds {
     setting: LocalReads,
-    /// For each prefix.
+    /// For each prefix, the revision of its last change, or a later revision if that is unknown.
     floors: Vec<Revision>,
-    /// Later revisions are hidden, because they may change a prefix.
+    /// The last revision that was compared with the prefixes. Later revisions are hidden, because they may change a prefix.
     pub(crate) examined: Revision,
-    /// Each hides a revision and all later ones until a time. Both increase.
+    /// Each entry hides a revision, and all later revisions, until a time. Both the revisions and the times increase.
     held: VecDeque<(Revision, Instant)>,
     users_version: u64,
-    /// The version of the policy that `users_version` is known to cover, or zero.
+    /// The version of etcd's auth policy that `users_version` is known to cover, or zero. `users_version` changes with each change
+    /// of users, and is sent to gateways with the floors.
     pub(crate) policy_version: u64,
     /// Writes that were acknowledged before this time were not held.
     pub(crate) since: Instant,
@@ -166,13 +178,14 @@ impl Holds {
         }
     }
 
-    /// Hides the whole log for as long as gateways can rely on what another hub has told them.
+    /// Hides the whole log for as long as gateways can rely on the responses of the previous hub.
     pub(crate) fn wait_for_predecessor(&mut self) {
         planted!(NewHubReleasesAtOnce, return);
         self.hold(Revision::ZERO.next(), self.setting.longest_wait());
     }
 
-    /// Changes the setting as of `revision`. Any revision since the last that was examined may have changed a prefix.
+    /// Changes the setting as of `revision`. All revisions after the last examined revision are held, because they may have changed
+    /// a prefix.
     pub(crate) fn set(&mut self, setting: LocalReads, revision: Revision) {
         planted!(NewWaitAppliesAtOnce, self.examined = revision);
         planted!(NewWaitAppliesAtOnce, return self.setting = setting);
@@ -184,7 +197,8 @@ impl Holds {
         (self.floors, self.setting) = (vec![self.examined; setting.prefixes.len()], setting);
     }
 
-    /// Examines the next commit of the log, whatever has created it.
+    /// Examines the next commit of the log, and holds it if it changes a prefix. That includes commits that no call created, such
+    /// as the expiry of a lease.
     pub(crate) fn examine(&mut self, commit: &Commit) {
         let mut records = commit.records.iter();
         if let Some(record) = records.rfind(|record| record.key() == LocalReads::KEY) {
@@ -256,8 +270,10 @@ impl Holds {
         self.setting.prefixes.is_empty()
     }
 
-    /// Notes a change of users, unless they are still at `policy_version`, which is zero if unknown. Returns when
-    /// every gateway knows of it, or has stopped reading locally.
+    /// Records a change of users. Returns the time by which every gateway knows of the change, or has stopped reading locally.
+    ///
+    /// `policy_version` is the current version of etcd's auth policy, or zero if it is unknown. If that version has not changed,
+    /// gateways are not told of a change.
     pub(crate) fn change_users(&mut self, policy_version: u64) -> Instant {
         let before = std::mem::replace(&mut self.policy_version, policy_version);
         if policy_version == 0 || policy_version != before {

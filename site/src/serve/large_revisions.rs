@@ -1,25 +1,26 @@
-//! Estimates how long a healthy standby needs for a large revision, so that the home does not take it for lost.
+//! Estimates how long a healthy standby needs for a large revision, so that the home does not count that time as lag.
 //!
-//! etcd shows no progress within a revision. A small request can delete millions of keys, and the standby must
-//! receive and delete all of them before its position changes.
+//! A small request can delete millions of keys. The standby must receive and delete all of them before its position changes,
+//! because etcd shows no progress within a revision. Without an allowance, the home would give that standby up as lost and leave
+//! synchronous mode.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use meridian_keyspace::{Commit, Revision};
 
-/// About ten times what it takes to delete a key.
+/// The time allowed per key: about ten times what it takes to delete a key.
 const KEY_TIME: Duration = Duration::from_micros(250);
 
-/// Allows for a link of 1 MB/s.
+/// The time allowed per byte, which is enough for a link of 1 MB/s.
 const BYTE_TIME: Duration = Duration::from_micros(1);
 
-/// A revision that needs less time fits into `standby_timeout`.
+/// A revision that needs less time than this gets no allowance, because it fits into `standby_timeout`.
 const LARGE_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// How long the hub may wait for its own etcd to send a revision. Until then, the size of that revision is unknown.
 const READ_TIME: Duration = Duration::from_secs(60);
 
-/// Many more than can be on their way to a standby that is in sync.
+/// The number of large revisions that are remembered: many more than can be on their way to a standby that is in sync.
 const REVISIONS_MAX: usize = 1024;
 
 /// The newest large revisions, with the time that each may take.

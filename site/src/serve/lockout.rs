@@ -1,8 +1,13 @@
-//! Locks direct etcd clients out of the site's cluster while it is not the home.
+//! Takes write access away from *direct clients*, which use the site's etcd without a gateway, while the site is not the home.
 //!
-//! The etcd role [`DIRECT_ROLE`] may write while the site leads, and loses that permission at a fence. One
-//! task applies all changes, in order. The lockout counts as complete only if etcd has acknowledged it,
-//! authentication is enabled, and no earlier grant can still take effect.
+//! A direct write to a standby makes it diverge from the home, and the hub cannot intercept such a write. So with `move.lockout`,
+//! direct clients get their write permission only from the etcd role [`DIRECT_ROLE`], and the elected hub edits that role:
+//!
+//! - It *locks* (revokes the permission) during a switchover, and whenever the site is a standby.
+//! - It *unlocks* (grants the permission) when the site becomes the home, or rolls a switchover back.
+//!
+//! Callers only record a request. One task, [`Lockout::run`], applies the requests, so a grant and a revocation never race. A lock
+//! counts as complete only if etcd has acknowledged it, authentication is enabled, and no earlier grant can still take effect.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -64,7 +69,7 @@ pub(crate) struct Lockout {
 }
 
 impl Lockout {
-    /// Without a cluster, lockout is disabled and every method succeeds at once.
+    /// Creates the lockout for the site's `cluster`. With `None`, lockout is disabled and every method succeeds at once.
     pub(crate) fn new(cluster: Option<Cluster>) -> Self {
         let number = 0;
         let target = LockState::Unchanged;
@@ -99,11 +104,12 @@ impl Lockout {
         }
     }
 
+    /// Requests the lock or unlock that the site's new role needs.
     pub(crate) fn set_role(&self, role: &Role) {
         let target = match role {
             Role::Leading(_) => LockState::Unlocked,
             Role::Standby(_) => LockState::Locked,
-            // The drain normally locks before the hand-over, so this matters only after a restart.
+            // A switchover normally locks before it writes the hand-over, so this case matters only after a restart.
             Role::Paused(record) if matches!(record.phase, Phase::HandedOver { .. }) => {
                 LockState::Locked
             }
@@ -189,7 +195,7 @@ impl Lockout {
         }
     }
 
-    /// Replaces the current request if it meets `condition`, and returns the new request's number.
+    /// Replaces the current request if that request meets `condition`, and returns the new request's number.
     fn request_if(
         &self,
         target: LockState,

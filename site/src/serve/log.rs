@@ -1,4 +1,7 @@
-//! The log of a site's own cluster, and the log that the site's gateway follows.
+//! Applies the hub's authority to the log, the stream of etcd's revisions, as the gate does for calls.
+//!
+//! - [`ClusterLog`] is the log of the site's own cluster. The hub reads it, and distributes it to other nodes.
+//! - [`SiteLog`] is the log that this process's own replica follows. It switches between this hub and the hub that serves.
 
 use std::sync::Arc;
 
@@ -21,8 +24,10 @@ use crate::{
     },
 };
 
-/// The log of the hub's own cluster. While the hub serves, it delivers only what the authority covers. While the hub
-/// is in doubt, it only keeps the window current for when the hub serves again.
+/// The log of the hub's own cluster.
+///
+/// While the hub serves, each batch waits until the hub's election and the history check cover it. While the hub does not serve,
+/// batches pass unchecked. They then only keep the hub's buffer of recent revisions current, for when it serves again.
 #[derive(Clone)]
 pub(crate) struct ClusterLog {
     pub(crate) log: Arc<dyn Log>,
@@ -75,10 +80,9 @@ impl Log for ClusterLog {
     }
 }
 
-/// The hub's log while the hub serves, and otherwise that of the hub that does.
+/// This hub's log while this hub serves, and otherwise the log of the hub that serves.
 ///
-/// A standby's own log is never read, because it also contains the mirror's writes. Streams end with an error
-/// when the home moves.
+/// A standby's own log is never read, because it also contains the mirror's writes. Streams end with an error when the home moves.
 pub(crate) struct SiteLog {
     pub(crate) own: Arc<dyn Log>,
     pub(crate) elsewhere: Arc<dyn Log>,
@@ -99,7 +103,8 @@ fn location(state: &HubState) -> Option<Location> {
 }
 
 impl SiteLog {
-    /// Returns the current log, and a future that completes when it is no longer current.
+    /// Waits until there is a log to read. Returns that log, and a future that completes when the reader must switch to the other
+    /// log.
     async fn current(&self) -> Result<(&dyn Log, BoxFuture<'static, ()>), LogError> {
         let mut states = self.authority.subscribe();
         let known = states

@@ -1,7 +1,17 @@
-//! Which revisions clients may see: those that the standbys have stored (decision 0016), and that no hold hides.
+//! Tracks the standbys' positions at the home's hub, and decides from them which revisions clients may see (decision 0016).
 //!
-//! A position counts only once it is known to be in this cluster's history. Usually the checksums of the hub's own
-//! log show that at once. Otherwise `continuity` reads them from etcd.
+//! A revision that clients may see is *released*. In synchronous mode, a revision must not be released before the required standbys
+//! have stored it, because a failover would otherwise lose something that a client has seen.
+//!
+//! 1. Each standby reports its *position*: its epoch, its revision and the checksums of its last commits.
+//! 2. The position counts only if this cluster has the same commits. A revision number alone is not enough, because a cluster that
+//!    has lost revisions uses their numbers again. Usually the checksums of the hub's own log (the `trail`) show that at once.
+//!    Otherwise `tenure::continuity` reads the commits from etcd.
+//! 3. The released revision advances to what the required standbys have stored. The authority says which standbys are required.
+//! 4. The hub sends the log up to that revision to gateways, and wakes the calls that wait for it.
+//!
+//! Local reads delay the release too, also in asynchronous mode: a *hold* hides each change of their prefixes for a short time (see
+//! `holds`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +50,8 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Revisions of the own log whose checksums are kept: about 1 MB. A standby that lags by more confirms no write.
+/// The number of revisions of the hub's own log whose checksums are kept, which takes about 1 MB. A standby that lags by more
+/// confirms no write.
 const TRAIL_COMMITS: usize = 1 << 15;
 
 /// Every standby has this revision, so waiting for it means waiting until a standby is connected.
@@ -53,7 +64,7 @@ const ANY_REVISION: Revision = Revision::new(i64::MAX);
 pub(crate) enum Condition {
     /// Clients may see this revision.
     Released(Revision),
-    /// A standby has this revision, even if the authority requires none.
+    /// A standby has stored this revision. This needs a standby even if the authority requires none.
     Durable(Revision),
     /// In synchronous mode, the required standbys are connected.
     Writable,
@@ -69,7 +80,7 @@ impl Condition {
 pub(crate) enum Comparison {
     /// The standby has not read its cluster yet.
     Unknown,
-    /// etcd's history must be read.
+    /// The hub has no checksums for the position, so it must read etcd's history.
     Pending,
     /// The standby has nothing of this epoch that this cluster lacks.
     Consistent,
@@ -83,7 +94,7 @@ pub(crate) struct Standbys {
     is_synchronous: bool,
     timeouts: Timeouts,
     authority: Arc<Publisher>,
-    /// Set when the hub has started, which needs the log that this type observes.
+    /// Set once the hub has started. The hub cannot be passed to `new`, because its log reports to this type.
     hub: OnceLock<Arc<Hub>>,
     state: Mutex<State>,
     /// Signals a new position.
@@ -94,7 +105,7 @@ pub(crate) struct Standbys {
     is_gated: AtomicBool,
     /// Whether clients write to etcd directly. No hold can hide those writes.
     is_bypassed: AtomicBool,
-    /// A random number that changes whenever revision numbers may get other commits.
+    /// A random id of the cluster's history. It changes whenever a revision number may come to mean a different commit.
     history: AtomicU64,
 }
 
@@ -103,11 +114,12 @@ struct State {
     /// The epoch in which this hub's cluster is the home.
     epoch: Option<Epoch>,
     trail: Trail,
-    /// The number of connections to etcd at which `trail` was the cluster's history.
+    /// The number of connections to etcd when `trail` was last known to match the cluster. A new connection may mean that etcd has
+    /// restarted and lost revisions.
     trail_connections: u64,
     large_revisions: LargeRevisions,
     reports: BTreeMap<String, PositionReport>,
-    /// When this hub last added sites, and those of them that have not reported a usable copy since.
+    /// When this hub last added sites, and which of those sites have not reported a usable copy since.
     added: Option<(Instant, BTreeSet<String>)>,
     /// The end of the released log.
     released: Revision,
@@ -133,7 +145,8 @@ struct PositionReport {
     is_slow: bool,
     lacks_memory: bool,
     has_mismatch: bool,
-    /// The standby may still release revisions of another history, beyond this position.
+    /// Whether the standby still follows the log of an earlier history. It may then release revisions beyond this position to its
+    /// own region.
     has_other_history: bool,
     received: Instant,
     comparison: Comparison,
@@ -144,10 +157,13 @@ struct PositionReport {
 impl PositionReport {
     /// The revision up to which the standby is a usable copy, or zero.
     fn revision(&self) -> Revision {
-        let verified = self.verified.as_ref().filter(|_| self.is_usable);
-        verified.map_or(Revision::ZERO, |tail| tail.revision)
+        match &self.verified {
+            Some(tail) if self.is_usable => tail.revision,
+            Some(_) | None => Revision::ZERO,
+        }
     }
 
+    /// Records whether the reported position is in this cluster's history.
     fn settle(&mut self, is_consistent: bool) {
         self.comparison = if is_consistent {
             Comparison::Consistent
@@ -230,7 +246,8 @@ impl Standbys {
         state.trail.trim(state.trail.last(), TRAIL_COMMITS);
     }
 
-    /// A cluster that is not the home can be rebuilt at any time.
+    /// Discards the checksums if there is a new connection to etcd. A cluster that is not the home can have been rebuilt at any
+    /// time.
     fn clear_outdated_trail(&self, state: &mut State) {
         let connections = self.authority.connections();
         if std::mem::replace(&mut state.trail_connections, connections) != connections {
@@ -238,13 +255,14 @@ impl Standbys {
         }
     }
 
-    /// Starts without positions in the `epoch` that this hub now serves, or stops if there is none.
+    /// Discards all positions and starts a new history, for the `epoch` that this hub now serves. `None` means that the hub does
+    /// not serve.
     pub(crate) fn restart(&self, epoch: Option<Epoch>) {
         let state = &mut *self.state.lock();
         self.clear_outdated_trail(state);
         (state.epoch, state.released) = (epoch, Revision::ZERO);
         state.reports.clear();
-        // The gate stays as it is until the holds are loaded.
+        // `is_gated` keeps its value until the holds are loaded again.
         state.holds = None;
         self.history.store(fastrand::u64(1..), SeqCst);
         self.hub
@@ -253,7 +271,8 @@ impl Standbys {
         self.changes.send_replace(());
     }
 
-    /// The end of the log that this hub has read, and the number of connections at which etcd had it.
+    /// Returns the last commits that this hub has read from its cluster, and the number of connections to etcd when they were last
+    /// confirmed.
     pub(crate) fn own_tail(&self) -> (Tail, u64) {
         let state = self.state.lock();
         (
@@ -273,7 +292,7 @@ impl Standbys {
         let (Some(epoch), Some(hub), true) = (
             state.epoch,
             self.hub.get(),
-            self.config.others().any(|other| other == region),
+            self.config.others().any(|site| site == region),
         ) else {
             return;
         };
@@ -307,7 +326,8 @@ impl Standbys {
         };
         match previous {
             _ if at.revision <= Revision::ZERO => report.comparison = Comparison::Unknown,
-            // The epochs show whether it has diverged. It confirms no write until it has entered this one.
+            // The standby is in another epoch, so the epochs alone show whether it has diverged. It confirms no write until it has
+            // entered this hub's epoch.
             _ if at.epoch != epoch => {
                 report.settle(true);
                 report.is_usable &= at.epoch < epoch && !hub.has_diverged(at, epoch);
@@ -317,14 +337,15 @@ impl Standbys {
             }
             previous => {
                 report.verified = previous.and_then(|old| old.verified);
-                // A standby that is catching up is compared again when it reaches the trail.
+                // A standby that is catching up from a verified position may be behind the kept checksums. Accept its position, and
+                // compare it again when it reaches them.
                 let is_old = report.verified.is_some()
                     && at.revision < state.trail.last()
                     && !state.trail.contains(at.revision);
-                if let Some(is_consistent) =
-                    state.trail.has(&report.tail).or(is_old.then_some(true))
-                {
+                if let Some(is_consistent) = state.trail.has(&report.tail) {
                     report.settle(is_consistent);
+                } else if is_old {
+                    report.settle(true);
                 }
             }
         }
@@ -349,7 +370,8 @@ impl Standbys {
             .collect()
     }
 
-    /// Records whether etcd has `tail`, which `region` has reported. It may have reported a later one since.
+    /// Records whether etcd has `tail`, a position that `region` has reported. The standby may have reported a later position
+    /// since.
     pub(crate) fn settle(&self, region: &str, tail: Tail, is_consistent: bool) {
         let state = &mut *self.state.lock();
         let Some(report) = state
@@ -389,20 +411,23 @@ impl Standbys {
             .map(PositionReport::revision)
     }
 
-    /// Like [`Self::position`], with the time that the standby gets for its next revisions.
+    /// Like [`Self::position`], but also returns the extra time that the standby gets for large revisions.
     ///
-    /// It gets none in asynchronous mode, where its lag limits what a failover loses. One that has stopped reporting is
-    /// not working on them.
+    /// A standby gets no extra time in asynchronous mode, where its lag limits what a failover loses. It also gets none after it
+    /// has stopped reporting, because it is then not working on those revisions.
     pub(crate) fn progress(&self, region: &str) -> Option<Progress> {
         let state = self.state.lock();
-        let report = state.reports.get(region).filter(|it| self.is_fresh(it))?;
+        let report = state
+            .reports
+            .get(region)
+            .filter(|report| self.is_fresh(report))?;
         let position = report.revision();
         let is_working = self.is_synchronous
             && position > Revision::ZERO
             && report.received.elapsed() < self.timeouts.standby_timeout / 2;
-        let allowance = match self.hub.get().filter(|_| is_working) {
-            Some(hub) => state.large_revisions.allowance(position, hub.log_end()),
-            None => Duration::ZERO,
+        let allowance = match self.hub.get() {
+            Some(hub) if is_working => state.large_revisions.allowance(position, hub.log_end()),
+            Some(_) | None => Duration::ZERO,
         };
         Some(Progress {
             position,
@@ -410,8 +435,8 @@ impl Standbys {
         })
     }
 
-    /// The standbys that should be in sync only if no other one can be: those that would refuse an automatic failover, and
-    /// the slow ones if there is a healthy one.
+    /// Returns the standbys that should be recorded as in sync only if no other standby can be. These are the standbys that would
+    /// refuse an automatic failover, and the slow standbys if a healthy standby exists.
     pub(crate) fn unsuitable(&self) -> BTreeSet<String> {
         let has_choice = !self.healthy().is_empty();
         self.regions(|report| report.cannot_take_over || (report.is_slow && has_choice))
@@ -436,7 +461,7 @@ impl Standbys {
         self.regions(|report| report.has_mismatch)
     }
 
-    /// The standbys that are about to stop, or have stopped in order.
+    /// The standbys that are about to stop, or have shut down cleanly.
     pub(crate) fn stopping(&self) -> BTreeSet<String> {
         self.regions(|report| report.is_stopping)
     }
@@ -446,7 +471,8 @@ impl Standbys {
         self.state.lock().added = Some((Instant::now(), regions));
     }
 
-    /// The standbys that the home does without before they lag: those that are stopping, and those that have no copy yet.
+    /// Returns the standbys that the home stops waiting for at once, without waiting for `standby_timeout`: those that are
+    /// stopping, and new sites that have no copy yet.
     pub(crate) fn dispensable(&self) -> BTreeSet<String> {
         let mut regions = self.stopping();
         // By the end of this time, a site that still has no copy counts as lagging.
@@ -488,7 +514,7 @@ impl Standbys {
         }
     }
 
-    /// Whether a revision needs no other copy than that of `region`.
+    /// Whether a revision can be released as soon as the standby in `region` alone has stored it.
     pub(crate) fn relies_on(&self, region: &str) -> bool {
         planted!(VouchesForEveryStandby, return true);
         let hub = self.authority.state();
@@ -496,14 +522,20 @@ impl Standbys {
             return false;
         };
         self.is_synchronous
-            && self.config.others().any(|other| other == region)
+            && self.config.others().any(|site| site == region)
             && required.releasable_revision([(region, ANY_REVISION)].into_iter()) == ANY_REVISION
     }
 
-    /// See [`SiteService::vouch`](meridian_relay::SiteService::vouch), and decision 0032 for the conditions.
+    /// Returns the position up to which the standby in `region` may release revisions to its own region, as soon as it has stored
+    /// them.
+    ///
+    /// This saves a round trip for that region's writes. It is allowed only while this hub could release those revisions itself,
+    /// and needs no other standby for that. `received` is the end of what the standby got from earlier subscriptions to the log.
+    /// See [`SiteService::vouch`](meridian_relay::SiteService::vouch) and decision 0032.
     pub(crate) fn vouch(&self, region: &str, received: Position) -> Option<Position> {
         let state = self.state.lock();
-        // Read before the authority: a standby that becomes required later must get these revisions first.
+        // Read the log's end before the authority. A standby that becomes required later must then get these revisions before it is
+        // in sync.
         let epoch = state.epoch?;
         let end = self.hub.get()?.log_end();
         let report = state
@@ -520,7 +552,8 @@ impl Standbys {
             && validity.lease.covers(Instant::now())
             && validity.history.holds(self.authority.connections())
             && self.relies_on(region)
-            // What it stores from now on comes from this subscription.
+            // The standby must be past everything that it got from earlier subscriptions, which could belong to a history that the
+            // home has lost.
             && report.revision() > Revision::ZERO
             && at(report.revision()) >= received;
         planted!(VouchIgnoresHolds, return may_vouch.then(|| at(end)));
@@ -532,7 +565,7 @@ impl Standbys {
         let (Some(epoch), Some(hub)) = (state.epoch, self.hub.get()) else {
             return;
         };
-        // Read before the authority: a standby that becomes required later needs only later revisions.
+        // Read the log's end before the authority. A standby that becomes required later then has to confirm only later revisions.
         let end = hub.log_end();
         let now = Instant::now();
         let Authority::Serve {
@@ -559,12 +592,16 @@ impl Standbys {
             }
             planted!(ReleasesLogAtOnce, state.released = end);
             let is_waiting = state.released < end && state.released == before;
-            state.stalled_since = is_waiting.then(|| state.stalled_since.unwrap_or(now));
+            state.stalled_since = if is_waiting {
+                state.stalled_since.or(Some(now))
+            } else {
+                None
+            };
             let is_stalled = state
                 .stalled_since
                 .is_some_and(|since| now - since > self.timeouts.release_stall);
-            // Normally only the required standbys get unreleased revisions. The others then cannot diverge
-            // if a required standby takes over.
+            // Normally only the required standbys get unreleased revisions, so that the others cannot diverge if a required standby
+            // takes over. All standbys get them during a switchover, and when the required standby has stalled.
             let is_needed = |region: &&String| {
                 writes != Writes::Open || is_stalled || at_least_one(&required).includes(region)
             };
@@ -584,6 +621,7 @@ impl Standbys {
         }
     }
 
+    /// Whether `condition` is met right now.
     pub(crate) fn allows(&self, condition: Condition) -> bool {
         match condition {
             Condition::Released(Revision::ZERO) => true,
@@ -643,8 +681,8 @@ impl Standbys {
         Some(state.waiters.entry(revision).or_default().subscribe())
     }
 
-    /// Sends the grant or revocation of an etcd lease to all standbys, and waits for the required ones. The home
-    /// made the change at or before `revision`. The caller sets the timeout.
+    /// Sends the grant or revocation of an etcd lease to all standbys, and waits until the required standbys have stored it. The
+    /// home made the change at or before `revision`. The caller sets the timeout.
     pub(crate) async fn store_lease(
         &self,
         change: LeaseChange,
@@ -668,13 +706,13 @@ impl Standbys {
         while !self.include_required(&stored, needs_standby) {
             tokio::select! {
                 Some(region) = requests.next() => stored.push(region),
-                // The authority may have changed.
+                // Check again periodically, because the set of required standbys may change.
                 () = sleep(CHECK_INTERVAL) => {}
             }
         }
     }
 
-    /// Whether `regions` include the required standbys. With `needs_standby`, there is always at least one.
+    /// Whether `regions` include all required standbys. With `needs_standby`, at least one standby is required.
     pub(crate) fn include_required(&self, regions: &[String], needs_standby: bool) -> bool {
         let hub = self.authority.state();
         let Authority::Serve { required, .. } = &hub.authority else {
@@ -693,7 +731,7 @@ impl Standbys {
     }
 }
 
-// Local reads.
+// The holds of local reads.
 impl Standbys {
     pub(crate) fn holds<T>(&self, read: impl FnOnce(&Holds) -> T) -> Option<T> {
         self.state.lock().holds.as_ref().map(read)
@@ -704,7 +742,8 @@ impl Standbys {
         self.is_bypassed.store(is_bypassed, SeqCst);
     }
 
-    /// Applies the `setting` that etcd had at `revision`. If it `is_first`, another hub may have served until now.
+    /// Applies the `setting` that etcd had at `revision`. `is_first` marks the first load in an epoch, before which another hub may
+    /// have served.
     pub(crate) fn load_holds(&self, setting: LocalReads, revision: Revision, is_first: bool) {
         self.change_holds(|state| match &mut state.holds {
             Some(holds) => holds.set(setting, revision),
@@ -723,20 +762,26 @@ impl Standbys {
         });
     }
 
-    /// Examines the next commits, and releases what is no longer held. Returns when the next hold ends, or `None`
-    /// at a gap.
+    /// Examines the next commits for changes that must be held, and releases what is no longer held.
+    ///
+    /// The inner value is the time when the next hold ends, if there is a hold. Returns `None` if the commits do not continue the
+    /// examined log, or if local reads have ended.
     pub(crate) fn examine(&self, commits: &[Commit]) -> Option<Option<Instant>> {
         let result = self.change_holds(|state| {
             let holds = state.holds.as_mut()?;
-            commits.iter().try_for_each(|commit| {
-                (commit.revision == holds.examined.next()).then(|| holds.examine(commit))
-            })?;
+            for commit in commits {
+                if commit.revision != holds.examined.next() {
+                    return None;
+                }
+                holds.examine(commit);
+            }
             Some(holds.first().map(|(_, until)| until))
         });
-        self.hub
-            .get()
-            .filter(|_| self.is_synchronous)
-            .inspect(|hub| hub.vouch_changed());
+        if self.is_synchronous
+            && let Some(hub) = self.hub.get()
+        {
+            hub.vouch_changed();
+        }
         result
     }
 
@@ -763,7 +808,8 @@ impl Standbys {
         !self.is_bypassed.load(SeqCst) && self.holds(|holds| !holds.is_off()) == Some(true)
     }
 
-    /// Returns the floors for a probe that began at `started` and found etcd at `at`. The caller sets the timeout.
+    /// Returns the last change of each prefix, for a gateway's probe that began at `started` and found etcd at the position `at`.
+    /// Waits until the log is examined that far. The caller sets the timeout.
     pub(crate) async fn floors(&self, started: Instant, at: Position) -> Floors {
         let mut examined = self.examined.subscribe();
         loop {
@@ -773,7 +819,8 @@ impl Standbys {
                     |holds: &&Holds| state.epoch == Some(at.epoch) && holds.since <= started;
                 match state.holds.as_ref().filter(is_same) {
                     Some(holds) if !holds.is_off() => {
-                        (holds.examined >= at.revision).then(|| holds.floors(at.epoch))
+                        let is_examined = holds.examined >= at.revision;
+                        is_examined.then(|| holds.floors(at.epoch))
                     }
                     _ => Some(Floors::default()),
                 }

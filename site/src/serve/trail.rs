@@ -1,6 +1,8 @@
-//! Checksums of recent commits. Two clusters have the same history if their last few commits are the same.
+//! Checksums of recent commits, with which the home's hub checks that a standby has the same history as the home.
 //!
-//! A revision number alone does not show that: a cluster whose disk has lost revisions uses their numbers again.
+//! A revision number alone does not show that, because a cluster whose disk has lost revisions uses their numbers again. So two
+//! clusters count as having the same history if their last few commits are the same. A standby reports those commits as a [`Tail`],
+//! and the hub compares the tail with the [`Trail`] of checksums that it keeps of its own log.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,20 +16,21 @@ use tonic::Code;
 
 use crate::role::record::with_timeout;
 
-/// Commits in a [`Tail`]. One is not enough, because the same lease can expire in both histories.
+/// The number of commits in a [`Tail`]. One commit is not enough, because the same lease can expire in both histories.
 pub(crate) const TAIL_COMMITS: usize = 8;
 
 /// The first revision that a write creates.
 const FIRST_COMMIT: i64 = 2;
 
-/// Long, because one commit can be as large as the database, and a home that cannot read its tail does not serve.
+/// The timeout for reading a tail. It is long, because one commit can be as large as the database, and a home that cannot read its
+/// tail does not serve.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The end of a history.
+/// The last few commits of a cluster's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tail {
     pub(crate) revision: Revision,
-    /// The checksums of consecutive commits, the last of which is `revision`. Compacted ones are missing.
+    /// The checksums of consecutive commits, the last of which is `revision`. Commits that were compacted are missing.
     pub(crate) checksums: Vec<u32>,
 }
 
@@ -74,7 +77,7 @@ impl Tail {
         .map_err(|_| CallError::deadline_exceeded(Outcome::Unknown))?
     }
 
-    /// Whether `cluster` has this history, as far as its compactions let that be checked.
+    /// Whether `cluster` has the commits of this tail. Commits that `cluster` has compacted cannot be compared, and count as equal.
     pub(crate) async fn is_in(&self, cluster: &Cluster) -> Result<bool, CallError> {
         if with_timeout(cluster.read_index()).await?.revision < self.revision {
             return Ok(false);
@@ -92,7 +95,7 @@ impl Tail {
 pub(crate) struct Trail(BTreeMap<Revision, u32>);
 
 impl Trail {
-    /// Adds commits, or replaces those with the same revisions.
+    /// Adds commits. A commit replaces an earlier commit with the same revision.
     pub(crate) fn extend(&mut self, checksums: impl IntoIterator<Item = (Revision, u32)>) {
         self.0.extend(checksums);
     }
@@ -120,7 +123,7 @@ impl Trail {
         self.0.contains_key(&revision)
     }
 
-    /// Returns what this trail has of the tail that ends at `revision`.
+    /// Returns the tail that ends at `revision`, as far as this trail has its checksums.
     pub(crate) fn tail(&self, revision: Revision) -> Tail {
         let revisions = (1..=revision.get()).rev().take(TAIL_COMMITS);
         let mut checksums: Vec<_> = revisions
@@ -147,7 +150,8 @@ impl Trail {
     }
 }
 
-/// Returns a checksum that is the same at the home and at its standbys, whatever the order of the changes.
+/// Returns a checksum of a commit that is the same at the home and at its standbys. It ignores the mirror's own keys and the order
+/// of the changes.
 pub(crate) fn checksum(commit: &Commit) -> u32 {
     planted!(PositionIsOnlyANumber, return 0);
     let records = user_records(commit).map(|record| {

@@ -1,4 +1,8 @@
-//! Access to a site's data, for whoever runs and repairs its etcd.
+//! The methods of [`Site`] that give access to the site's data and etcd users.
+//!
+//! Their main caller is the `installation` crate, which runs and repairs managed etcd. For a repair, it compares the cluster with
+//! the home, saves the *lost tail* (the revisions that only this cluster has after a failover), and then replaces the cluster's
+//! data.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -24,12 +28,13 @@ impl Site {
         &self.parts.clusters.replication.cluster
     }
 
-    /// Sets the logins that clients must not end. The hub creates the built-in ones when authentication is enabled.
+    /// Sets the logins of Meridian's own nodes, which clients must not break by changing users. The hub creates the built-in users
+    /// among them when authentication is enabled.
     pub fn protect_logins(&self, logins: Vec<Credentials>) {
         *self.parts.users.own.logins.lock() = logins;
     }
 
-    /// Sets the source of the keys that the frontends' built-in user gets. Later calls are ignored.
+    /// Sets the function that lists the key prefixes to which the frontends' built-in user gets access. Later calls are ignored.
     pub fn grant_frontends(&self, prefixes: FrontendPrefixes) {
         let _ = self.parts.users.own.frontend_prefixes.set(prefixes);
     }
@@ -39,14 +44,14 @@ impl Site {
         Cluster::new(self.home(), self.parts.clusters.home_login.clone())
     }
 
-    /// Like [`Site::home_client`], for Meridian's own writes: the space quota does not apply to it. Its reads can show
-    /// revisions that no standby has.
+    /// Like [`Site::home_client`], but for Meridian's own writes, to which the space quota does not apply. Reads through this
+    /// client can show revisions that no standby has.
     pub fn home_writer(&self) -> Cluster {
         let home = Arc::new(UngatedHome(self.home()));
         Cluster::new(home, self.parts.clusters.home_login.clone())
     }
 
-    /// Returns a client whose calls wait for no standby. It works while another site is the home.
+    /// Returns a client of the home whose reads wait for no standby. It works only while another hub serves.
     pub fn ungated_home_client(&self) -> Cluster {
         self.parts.source().home
     }
@@ -83,12 +88,12 @@ impl Site {
         recovery::is_restored(self.cluster(), local.epoch_start()).await
     }
 
-    /// Waits a few seconds at most until [`Site::is_paused`] includes what the other hubs have.
+    /// Waits a few seconds at most until [`Site::is_paused`] reflects the setting of the home or the arbiter.
     pub async fn refresh_pause(&self) {
         self.parts.pause.refresh().await;
     }
 
-    /// Copies the lost revisions to a file that outlives the cluster. Fails unless that has all of them.
+    /// Copies the lost revisions to a file that outlives the cluster. Fails unless that file has all of them.
     pub async fn preserve(&self, writes: LostWrites) -> Result<(), LostTailError> {
         let dir = &self.config().state_dir;
         lost::preserve(dir, &writes.divergence, writes.epoch, !writes.is_unseen).await
@@ -99,12 +104,13 @@ impl Site {
         lost::archive(&self.config().state_dir, &writes.divergence).await;
     }
 
-    /// The files of [`Site::preserve`] that no operator has acknowledged. Blocks.
+    /// Returns the files that [`Site::preserve`] has written and that no operator has acknowledged. Blocks the thread.
     pub fn unacknowledged_tails(&self) -> Vec<PathBuf> {
         lost::unacknowledged(&self.config().state_dir)
     }
 
-    /// Opens those of `paths` that are files of [`Site::preserve`]. None while the cluster has a lost tail of its own.
+    /// Opens the files among `paths` that [`Site::preserve`] has written. Returns no files while the current cluster has a lost
+    /// tail of its own.
     pub fn saved_tails(&self, paths: Vec<PathBuf>) -> Vec<LostTail> {
         if self.status().divergence.is_some() {
             return Vec::new();

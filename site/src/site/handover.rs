@@ -1,7 +1,12 @@
-//! What a hub gives up before it stops (decision 0043).
+//! Hands a hub's roles to other machines before the hub stops, so that a planned stop fails no write (decision 0043).
 //!
-//! A hub notes that it is stopping, and only then asks its siblings whether they stay. Of two hubs that stop at once, at
-//! least one therefore counts the other as gone.
+//! 1. The hub marks itself as stopping, and then asks its *siblings* (the site's other hubs) whether they stay. Because of that
+//!    order, if two hubs stop at once, at least one of them counts the other as gone.
+//! 2. If the site cannot work without this hub, its elected hub *releases* the site: it switches the home over to another site, and
+//!    waits until the home's writes no longer need this site as a standby ([`Site::hand_over`]).
+//! 3. The hub pauses writes, transfers etcd's leadership, and resigns from the hub election ([`Site::step_down`]).
+//!
+//! A restart of only the machine's etcd member, and the removal of a machine, use parts of the same steps.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -25,26 +30,26 @@ use crate::{
     tenure::context::Context,
 };
 
-/// The response is an [`Intention`].
+/// Asks a sibling whether it stays. The response is an [`Intention`].
 const STAYS: &str = "stays";
 /// Asks the elected hub to make the installation independent of its site. The response is an [`Outcome`].
 const RELEASE_SITE: &str = "release-site";
-/// Asks the elected hub to pause writes until the stream is closed. It responds when none is in flight.
+/// Asks the elected hub to pause writes until the stream is closed. The hub responds when no write is in flight.
 const PAUSE_WRITES: &str = "pause-writes";
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a hand-over is repeated while it fails. Longer than an election of a hub, or than a new home needs to
-/// receive its standbys' positions.
+/// How long a failing hand-over is retried. Longer than a hub election, and longer than a new home needs to receive its standbys'
+/// positions.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// etcd gives up a transfer of its leadership after an election timeout.
+/// The timeout for a transfer of etcd's leadership. etcd itself gives up after its election timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// How long writes wait at the hub while its etcd member restarts. Afterwards they wait as in any other outage of etcd.
 const MEMBER_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a machine that was removed takes to learn that, and to stop.
+/// How long a machine that was removed from the installation needs to receive that change and stop.
 const DEPARTURE_TIME: Duration = Duration::from_secs(3);
 
 /// The result of an attempt to make the installation independent of a site.
@@ -60,11 +65,11 @@ enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Intention {
     Stays,
-    /// Its etcd works. It has received a signal, and stays until it has claimed a turn.
+    /// The hub's etcd works. The hub has received a signal to stop, but stays until it has claimed the turn to stop (see `turns`).
     WaitsForTurn,
-    /// Its etcd works. It has claimed the turn to stop, or is doing so.
+    /// The hub's etcd works. The hub has claimed the turn to stop, or is claiming it.
     ClaimsTurn,
-    /// Its etcd has not responded in time, but has not failed either.
+    /// The hub stays. Its etcd has not responded in time, but has not failed either.
     StaysButIsSlow,
     StaysWithoutQuorum,
     Stops,
@@ -73,23 +78,30 @@ pub(super) enum Intention {
 /// The other hubs of a site that are not stopping.
 #[derive(Clone, Copy, Debug)]
 pub struct Remaining {
-    /// Those whose etcd has just served a linearizable read.
+    /// The number of hubs whose etcd has just served a linearizable read.
     pub working: usize,
-    /// Also those that may still be joining.
+    /// The number of all hubs that stay, including those that may still be joining.
     pub running: usize,
 }
 
 impl Site {
-    /// Announces that this hub is about to stop, and counts those that remain.
+    /// Announces that this hub is about to stop, and counts the hubs that remain.
     pub async fn announce_stop(&self) -> Remaining {
         let answers = self.ask_siblings().await;
         Remaining {
-            working: answers.iter().filter(|it| **it == Intention::Stays).count(),
-            running: answers.iter().filter(|it| **it != Intention::Stops).count(),
+            working: answers
+                .iter()
+                .filter(|answer| **answer == Intention::Stays)
+                .count(),
+            running: answers
+                .iter()
+                .filter(|answer| **answer != Intention::Stops)
+                .count(),
         }
     }
 
-    /// Leaves etcd's leadership and the hub's election to other machines, for good. Until it drains, this hub forwards calls.
+    /// Leaves etcd's leadership and the hub election to other machines, for good. This hub then forwards calls until
+    /// [`Site::drain`].
     pub async fn step_down(&self, deadline: Instant) {
         if self.election_tasks.token().is_cancelled() {
             return;
@@ -101,8 +113,8 @@ impl Site {
         self.election_tasks.clone().stop(RESIGN_TIMEOUT).await;
     }
 
-    /// Keeps the writes of clients away from this machine's etcd member until the result is dropped, so that a restart of
-    /// the member fails none. They go to another hub if the site can do without the member, and otherwise they wait.
+    /// Keeps clients' writes away from this machine's etcd member until the result is dropped, so that a restart of the member
+    /// fails no write. The writes go to another hub if the site can work without the member, and otherwise they wait.
     pub async fn prepare_member_restart(&self) -> DropGuard {
         let pause = self.parts.gate.pause_writes();
         pause
@@ -125,21 +137,22 @@ impl Site {
         guard
     }
 
-    /// Hands this machine's roles over before it is taken out of its site. It takes them on again if it is still there a
-    /// few seconds after the result is dropped.
+    /// Hands this machine's roles over before the machine is removed from its site. If the removal fails, the machine can take them
+    /// on again a few seconds after the result is dropped.
     pub async fn prepare_departure(&self) -> DropGuard {
         if self.config().hub_count() == 1 {
             return self.leave_synchronous_mode().await;
         }
         let guard = self.prepare_member_restart().await;
-        // The site need not do without this machine yet, so even a single other hub can take over.
+        // This machine's etcd member still runs, so even a single other hub can take over.
         if self.driver().is_some() {
             self.resign().await;
         }
         guard
     }
 
-    /// Reports this site as stopping until shortly after the result is dropped, and waits until the home does without it.
+    /// Reports this site as stopping until shortly after the result is dropped, and waits until the home's writes no longer need
+    /// this standby.
     async fn leave_synchronous_mode(&self) -> DropGuard {
         let siblings = self.siblings.clone();
         siblings.departures.fetch_add(1, Relaxed);
@@ -173,10 +186,12 @@ impl Site {
         let _ = timeout(timeouts.max_pause, resigned).await;
     }
 
-    /// If the site cannot work without this hub, moves the home away from it, and waits until writes no longer need it as
-    /// a standby. The hub keeps working meanwhile and afterwards.
+    /// Makes the installation independent of this site, if the site cannot work without this hub.
     ///
-    /// Returns `true` if the site goes on working. That can change when another of its hubs begins to stop.
+    /// That moves the home away from the site, and waits until writes no longer need the site as a standby. The hub keeps working
+    /// meanwhile and afterwards.
+    ///
+    /// Returns `true` if nothing had to be handed over. That can change when another hub of the site begins to stop.
     pub async fn hand_over(&self, deadline: Instant) -> bool {
         if !self.parts.standbys.exist() {
             return true;
@@ -192,12 +207,13 @@ impl Site {
         result == Ok(false)
     }
 
-    /// Returns whether that was needed.
+    /// Releases the site if too few of its hubs stay. Returns whether that was needed.
     async fn release_if_needed(&self) -> Result<bool, String> {
         let retry_until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let answers = self.ask_siblings().await;
-            // A busy etcd is no reason to move the home. A hub that stops later asks for itself.
+            // A hub with a slow etcd counts as staying, because that is no reason to move the home. So does a hub that will stop
+            // later, because it then makes this check itself.
             let stays = |answer: &&Intention| {
                 !matches!(answer, Intention::StaysWithoutQuorum | Intention::Stops)
             };
@@ -223,15 +239,15 @@ impl Site {
             .is_some_and(|record| record.next_home() == self.config().region)
     }
 
-    /// Notes that this hub is stopping, and returns the [`Self::intentions`] of the others.
+    /// Marks this hub as stopping, and then returns the [`Self::intentions`] of the other hubs.
     async fn ask_siblings(&self) -> Vec<Intention> {
         self.siblings.note_stopping();
         self.parts.node.mirror_advanced();
         self.intentions().await
     }
 
-    /// Returns for each other hub that responds whether it stays. It dials them anew, because the link to a hub that has
-    /// just restarted may not be back yet.
+    /// Asks each other hub whether it stays, and returns the responses. It opens new connections, because the link to a hub that
+    /// has just restarted may not be back yet.
     pub(super) async fn intentions(&self) -> Vec<Intention> {
         let config = self.config();
         let hub = &self.parts.hub;
@@ -239,7 +255,7 @@ impl Site {
         let questions = addresses.map(|address| {
             timeout(PROBE_TIMEOUT, async move {
                 let sibling = hub.connect_sibling(&config.region, address).await;
-                let sibling = sibling.filter(|it| it.instance() != hub.instance())?;
+                let sibling = sibling.filter(|sibling| sibling.instance() != hub.instance())?;
                 let mut lines = sibling.request(STAYS.to_owned()).await.ok()?;
                 serde_json::from_str::<Intention>(&lines.next().await?.ok()?).ok()
             })
@@ -248,6 +264,7 @@ impl Site {
         answers.into_iter().flatten().flatten().collect()
     }
 
+    /// Runs [`Self::release`] on the site's elected hub.
     async fn ask_to_release(&self) -> Outcome {
         let Some(mut lines) = self.relay_command(RELEASE_SITE) else {
             return self.release().await;
@@ -257,6 +274,7 @@ impl Site {
             .unwrap_or_else(|_| Outcome::Failed("the elected hub does not respond".to_owned()))
     }
 
+    /// Moves the home away if it is here, and waits until the new home no longer needs this site. Only the elected hub can do that.
     async fn release(&self) -> Outcome {
         // Several hubs may ask at once.
         let _only_attempt = self.releasing.lock().await;
@@ -277,10 +295,10 @@ impl Site {
         }
     }
 
-    /// Makes another member the leader of the site's managed etcd, if this machine's is.
+    /// If this machine's member leads the site's managed etcd, makes another member the leader.
     ///
-    /// etcd does that by itself when it stops. But it drops the writes that arrive meanwhile, and their clients wait for 7 s
-    /// and get no outcome. So the elected hub holds writes back.
+    /// etcd does that by itself when it stops. But it drops the writes that arrive during the transfer, and their clients wait for
+    /// 7 s and get an unknown outcome. So the elected hub pauses writes during this transfer.
     pub(super) async fn transfer_leadership(&self) {
         let members = self.parts.managed_members.lock().clone();
         let own = &self.parts.clusters.authority.cluster;
@@ -290,17 +308,20 @@ impl Site {
             let mut statuses: stream::FuturesUnordered<_> =
                 members.iter().map(|member| member.status()).collect();
             let successor = loop {
-                let Some(other) = statuses.next().await else {
-                    // `members` lacks one that has only just been promoted.
+                let Some(status) = statuses.next().await else {
+                    // No member in `members` qualifies. That list lacks a member that has only just been promoted, so ask etcd.
                     let mut others = own.members().await.ok()?;
-                    others.retain(|other| !other.is_learner && other.id != leader);
-                    break others.first().filter(|_| members.len() == 1)?.id;
+                    others.retain(|member| !member.is_learner && member.id != leader);
+                    if members.len() != 1 {
+                        return None;
+                    }
+                    break others.first()?.id;
                 };
-                if let Ok(other) = other
-                    && other.leader == Some(leader)
-                    && other.header.member_id != leader
+                if let Ok(status) = status
+                    && status.leader == Some(leader)
+                    && status.header.member_id != leader
                 {
-                    break other.header.member_id;
+                    break status.header.member_id;
                 }
             };
             let mut pause = match self.relay_command(PAUSE_WRITES) {
@@ -324,7 +345,8 @@ impl Site {
         }
     }
 
-    /// Pauses writes until the stream is dropped, at most for [`TRANSFER_TIMEOUT`]. It has one line when none is in flight.
+    /// Pauses writes until the stream is dropped, at most for [`TRANSFER_TIMEOUT`]. The stream yields one line when the wait for
+    /// the writes in flight has ended.
     fn pause_writes(&self) -> BoxStream<'static, String> {
         let pause = Arc::new(self.parts.gate.pause_writes());
         let deadline = Instant::now() + self.config().timeouts.step_down;
@@ -337,7 +359,7 @@ impl Site {
         drained.chain(stream::pending()).take_until(end).boxed()
     }
 
-    /// Returns `None` if `request` is not part of a hand-over.
+    /// Responds to a sibling's request. Returns `None` if `request` is not one of the requests of this module.
     pub(super) fn respond_to_stopping_sibling(
         self: &Arc<Self>,
         request: &str,
@@ -357,6 +379,7 @@ impl Site {
         })
     }
 
+    /// Returns what this hub tells a sibling that asks whether it stays.
     pub(super) async fn intention(&self) -> Intention {
         let read = self.parts.clusters.authority.cluster.get(&[0]);
         match timeout(PROBE_TIMEOUT / 2, read).await {
@@ -368,7 +391,7 @@ impl Site {
     }
 }
 
-/// Switches over to the first standby that accepts it, beginning with the one in sync.
+/// Switches over to the first standby that passes the checks, beginning with the standby in sync.
 async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     let cx = &driver.cx;
     if cx.parts.pause.is_paused() {
@@ -415,7 +438,7 @@ async fn wait_until_dispensable(cx: &Context) {
         return;
     }
     if !failover.has_arbiter() {
-        // The home needs its next probe, and does not announce the result.
+        // The home reacts at its next probe of etcd. Without an arbiter it announces nothing, so wait for two intervals.
         return sleep(config.timeouts.arbiter_interval * 2).await;
     }
     let deadline = Instant::now() + config.timeouts.standby_timeout;

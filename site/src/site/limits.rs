@@ -1,7 +1,11 @@
-//! Reacts to a machine that is slow or short of memory (decision 0050).
+//! Reacts to a machine of the site that has a slow disk or is short of memory (decision 0050).
 //!
-//! Work moves away from a slow disk if a healthy machine can take it: first etcd's leadership and the hub's election
-//! within the site, and otherwise the home. Clients cannot add keys while those nearly fill the memory of a site's machine.
+//! Each hub measures its own machine, and shares the result with the site's other hubs.
+//!
+//! - If the site can work without a slow machine, that machine gives up etcd's leadership and the hub election.
+//! - Otherwise the whole site is slow. If it is the home, it switches over to a healthy standby, at most once an hour.
+//! - While the keys nearly fill the memory of any site's machine, the hub raises its NOSPACE alarm, so clients can only read and
+//!   delete.
 
 use std::{
     sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
@@ -24,17 +28,17 @@ const MEMORY_FREE_PERCENT: u64 = 55;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the home's disks must have been slow. A backup or a defragmentation often ends sooner.
+/// How long the home's disks must have been slow before the home moves. A backup or a defragmentation often ends sooner.
 const SLOW_HOME_DELAY: Duration = Duration::from_secs(15);
 
-/// A site that has given up the home does not get it back for this long, and does not give it up again. Its disks may be
-/// fast only because the clients are elsewhere, and an operator may have moved the home back on purpose.
+/// A site that has given up the home reports itself as slow for this long, and does not give the home up again meanwhile. Its disks
+/// may be fast only because the clients are elsewhere, and an operator may have moved the home back on purpose.
 const SLOW_HOME_MEMORY: Duration = Duration::from_secs(3600);
 
 /// The switchover itself has to wait for the slow disk, so it may pause writes for this many times `max_pause`.
 const PAUSE_FACTOR: u32 = 3;
 
-/// Each attempt pauses writes, so repeated ones become rare.
+/// The first delay after a failed switchover. Each attempt pauses writes, so the delay grows.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// Returns whether the disk of this machine's member of the site's etcd is slow.
@@ -67,7 +71,7 @@ impl Site {
         let _ = self.limits.disk_check.set(check);
     }
 
-    /// Never returns.
+    /// Measures this machine, and moves work away from it when necessary. Never returns.
     pub(super) async fn watch_limits(self: Arc<Self>) {
         tokio::join!(
             self.measure(),
@@ -95,7 +99,9 @@ impl Site {
             *self.limits.of_site.lock() = site;
             (self.siblings.prefers_others).store(own.is_slow && !site.is_slow, Relaxed);
             let mut short = self.parts.standbys.short_of_memory();
-            short.extend(site.lacks_memory.then(|| self.config().region.clone()));
+            if site.lacks_memory {
+                short.insert(self.config().region.clone());
+            }
             self.parts.gate.space_alarm.set_short_of_memory(short);
         }
     }
@@ -136,7 +142,7 @@ impl Site {
                 && !self.is_paused();
             let Some(driver) = self
                 .driver()
-                .filter(|it| is_due && it.stage() == Stage::Leading)
+                .filter(|driver| is_due && driver.stage() == Stage::Leading)
             else {
                 continue;
             };

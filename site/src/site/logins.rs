@@ -1,4 +1,7 @@
-//! Copies the elected hub's logins to the site's other hubs, so that tokens survive the loss of both it and the home.
+//! Copies the recorded logins of clients from the site's elected hub to its other hubs.
+//!
+//! A hub needs these records to keep clients' tokens valid after a move of the home (see `users::logins`). With a copy on every
+//! hub, tokens survive even if the home and this site's elected hub fail together.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,14 +12,14 @@ use tokio::time::timeout;
 use super::Site;
 use crate::users::logins::{Batch, Cursor};
 
-/// A [`Cursor`] follows it. The response is a [`Batch`], or `null` while authentication is off.
+/// The prefix of the request, which a [`Cursor`] follows. The response is a [`Batch`], or `null` while authentication is off.
 pub(super) const REQUEST: &str = "logins?";
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Site {
-    /// Never returns.
+    /// Polls the elected hub for new logins, while that is another hub. Never returns.
     pub(super) async fn copy_logins(self: Arc<Self>) {
         let logins = &self.parts.users.logins;
         let mut cursor = Cursor::default();
@@ -36,13 +39,15 @@ impl Site {
         }
     }
 
-    /// Returns nothing until this hub has seen whether authentication is enabled.
+    /// Responds to a [`REQUEST`]. Returns `None` until this hub has seen whether authentication is enabled.
     pub(super) fn logins_after(&self, cursor: &str) -> Option<String> {
         let cursor = serde_json::from_str(cursor).ok()?;
         let (version, _) = self.parts.users.of_home()?;
-        let batch = version
-            .enabled
-            .then(|| self.parts.users.logins.changes(cursor));
+        let batch = if version.enabled {
+            Some(self.parts.users.logins.changes(cursor))
+        } else {
+            None
+        };
         serde_json::to_string(&batch).ok()
     }
 

@@ -1,16 +1,16 @@
-//! Lets the hubs of a site stop one at a time, and only while the others have a majority (decision 0051).
+//! Lets the hubs of a site stop one at a time, and only while the other hubs have a majority (decision 0051).
 //!
-//! Kubernetes deletes a pod for an upgrade even if another pod is dead, and knows nothing of restarts for new settings.
-//! So the hub itself waits, and keeps serving meanwhile:
+//! Kubernetes deletes a pod for an upgrade even if another pod is dead, and does not coordinate with restarts for new settings. So
+//! a hub that is asked to stop waits for its *turn*, and keeps serving meanwhile:
 //!
-//! 1. It asks its siblings whether they stay, until enough of them do.
-//! 2. It notes a claim, and asks again. A sibling with a claim does not count as staying.
-//! 3. It stops if enough siblings still stay. Otherwise it drops the claim, and starts again after a random delay.
+//! 1. The hub asks its siblings (the site's other hubs) whether they stay, until enough of them do.
+//! 2. The hub records a claim for the turn, and asks again. A sibling with a claim does not count as staying.
+//! 3. The hub stops if enough siblings still stay. Otherwise it drops the claim, and starts again after a random delay.
 //!
-//! Of two hubs that claim at once, at least one sees the other's claim, so they never both get the turn.
+//! If two hubs claim at once, at least one of them sees the other's claim, so they never both count on each other.
 //!
-//! A hub does not wait where that cannot help: in a site that has no machine to spare, while the site has no majority
-//! anyway, and while the whole site is being stopped.
+//! A hub does not wait where waiting cannot help: in a site that has no machine to spare, while the site has no majority anyway,
+//! and while the whole site is being stopped.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
@@ -31,11 +31,11 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// Why a hub wants to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopPurpose {
-    /// It restarts itself for new settings.
+    /// The hub restarts itself for new settings.
     Restart,
-    /// It has received a signal, and is expected to be started again.
+    /// The hub has received a signal, and is expected to be started again.
     Replacement,
-    /// It has received a signal, and is about to leave its site. Several hubs can leave at once.
+    /// The hub has received a signal, and is about to leave its site. Several hubs can leave at once.
     Departure,
 }
 
@@ -43,7 +43,7 @@ pub enum StopPurpose {
 #[derive(Default)]
 pub(super) struct State {
     has_signal: AtomicBool,
-    /// A signal and new settings can each have a claim.
+    /// The number of claims for the turn. A signal and a restart for new settings can each have a claim.
     claims: AtomicUsize,
     without_quorum_since: Mutex<Option<Instant>>,
 }
@@ -60,7 +60,7 @@ impl State {
         }
     }
 
-    /// Notes whether this hub's etcd has a quorum, and returns whether it has lacked one for [`OUTAGE_AFTER`].
+    /// Records whether this hub's etcd has a quorum. Returns whether it has been without a quorum for [`OUTAGE_AFTER`].
     fn note_quorum(&self, has_quorum: bool) -> bool {
         let mut since = self.without_quorum_since.lock();
         if has_quorum {
@@ -114,18 +114,18 @@ fn keep_majority(config: &SiteConfig, siblings: &[Intention]) -> bool {
     config.can_work_with(siblings.iter().filter(stays).count())
 }
 
-/// Whether a hub stops together with its `siblings`.
+/// Whether this hub may stop without a turn, because it stops together with its `siblings`.
 fn need_not_wait(config: &SiteConfig, purpose: StopPurpose, siblings: &[Intention]) -> bool {
     match purpose {
         StopPurpose::Restart => false,
-        // No upgrade stops all machines at once. An operator does, for example to uninstall. A silent sibling may only be
-        // slow, so then another sibling must have received a signal too.
+        // If all hubs want to stop, an operator is stopping the site, for example to uninstall. An upgrade never does that. A
+        // sibling that does not respond may only be slow, so in that case another sibling must have received a signal too.
         StopPurpose::Replacement => {
             siblings.iter().all(|sibling| sibling.wants_to_stop())
                 && (siblings.len() + 1 >= config.hub_count()
                     || siblings.contains(&Intention::WaitsForTurn))
         }
-        // A hub can leave only while a majority of the others runs, whether or not these leave too.
+        // A hub can leave only while a majority of the site's hubs runs, even if those hubs are leaving too.
         StopPurpose::Departure => {
             let runs = |sibling: &&Intention| sibling.has_quorum() || sibling.wants_to_stop();
             config.can_work_with(siblings.iter().filter(runs).count())

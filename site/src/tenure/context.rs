@@ -1,4 +1,8 @@
-//! The state that the tasks of one tenure share.
+//! [`Context`]: the state that the tasks of an elected hub share.
+//!
+//! A hub creates a context when it wins its site's election, and drops it when that *tenure* ends. Most fields hold the latest
+//! result of one task, for the other tasks and the status to read. Tasks change the site's role only by sending an [`Input`] to the
+//! *driver*, the task that runs `role::machine`.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -41,9 +45,9 @@ use crate::{
 pub struct Divergence {
     /// The current home's epoch.
     pub epoch: Epoch,
-    /// The first such revision.
+    /// The first revision that the home lacks.
     pub base: i64,
-    /// The last one.
+    /// The last revision that the home lacks.
     pub last: i64,
 }
 
@@ -74,7 +78,7 @@ pub(crate) enum Input {
     Drain(u64, DrainEvent),
     /// A move has passed its checks.
     Start(Move),
-    /// The configuration has other addresses of hubs.
+    /// The addresses of the hubs in the configuration have changed.
     HubsChanged,
 }
 
@@ -85,9 +89,9 @@ impl From<Event> for Input {
 }
 
 pub(crate) enum DrainEvent {
-    /// No write is in flight at this revision.
+    /// All writes in flight have finished, and the cluster is at this revision.
     Drained(Revision),
-    /// The target has reached this revision.
+    /// The target of the switchover has reached this revision.
     Mirrored(Revision),
     Failed(String),
 }
@@ -104,7 +108,7 @@ pub(crate) struct DriverState {
     pub(crate) problem: Option<String>,
 }
 
-/// What the worker publishes.
+/// The state of the mirror, as the worker task publishes it.
 #[derive(Default)]
 pub(crate) struct MirrorState {
     pub(crate) tracker: Option<StatusTracker>,
@@ -116,12 +120,12 @@ pub(crate) struct MirrorState {
 /// The last results of the checks before a move, which also run in the background.
 #[derive(Default)]
 pub(crate) struct Observed {
-    /// `None` unless the site is a standby.
+    /// The result of the checks for a takeover. `None` unless the site is a standby.
     pub(crate) takeover: Option<Inspection>,
     /// Whether the checks of an automatic failover keep failing.
     pub(crate) cannot_take_over: bool,
     pub(crate) direct_writes: usize,
-    /// For each recent delete that bypassed the hub, whether a client made it. Otherwise a lease has expired.
+    /// For each recent delete that bypassed the hub, whether a client certainly made it. Otherwise it may be the expiry of a lease.
     pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,
 }
 
@@ -130,7 +134,8 @@ pub(crate) struct Observed {
 pub(crate) struct Findings {
     /// The standbys that have revisions which this cluster has lost.
     pub(crate) ahead: Vec<String>,
-    /// One of them may have confirmed those revisions to clients, so the home does not serve.
+    /// A standby in `ahead` that may have confirmed those revisions to clients. The home does not serve while there is such a
+    /// standby.
     pub(crate) blocking: Option<String>,
 }
 
@@ -151,12 +156,13 @@ impl Findings {
 pub(crate) struct Stored {
     /// The commits that the mirror has received. It may not have stored them yet.
     pub(crate) trail: Trail,
-    /// What was last read from the cluster itself.
+    /// The epoch and the last commits that were last read from the cluster itself.
     pub(crate) read: (Epoch, Tail),
 }
 
 impl Stored {
-    /// Without a mirror, a change means that the cluster may have been rebuilt.
+    /// Stores what was read from the cluster. If that has changed while no mirror has a position, the cluster may have been
+    /// rebuilt, so the earlier checksums are discarded.
     pub(crate) fn set_read(&mut self, read: (Epoch, Tail), lacks_mirror: bool) {
         if lacks_mirror && self.read != read {
             self.trail = Trail::default();
@@ -176,10 +182,11 @@ pub(crate) struct Inspection {
 pub(crate) struct Context {
     pub(crate) parts: Arc<Parts>,
     pub(crate) tenure: TenureHandle,
-    /// The site's own cluster, and the tasks on the threads of the authority.
+    /// The connections to the site's own cluster on the authority's threads. `tasks` runs on the same threads.
     pub(crate) local: Standby,
     pub(crate) tasks: TaskGroup,
-    /// The same for work that grows with the data, on the threads of the replication.
+    /// The connections to the same cluster on the replication threads, for work that grows with the data. `copy_tasks` runs on
+    /// those threads.
     pub(crate) copy: Standby,
     pub(crate) copy_tasks: TaskGroup,
     pub(crate) continuity: Mutex<Findings>,
@@ -196,19 +203,19 @@ pub(crate) struct Context {
     pub(crate) failover_problem: Mutex<Option<Problem>>,
     pub(crate) verification: LastVerification,
     pub(crate) inputs: mpsc::Sender<Input>,
-    /// Wakes the task that reads the record.
+    /// Wakes the task that reads the topology record.
     pub(crate) read_requests: Notify,
     pub(crate) driver_state: Mutex<DriverState>,
     pub(crate) mirror: Mutex<MirrorState>,
     pub(crate) health: Mutex<SiteHealth>,
     pub(crate) observed: Mutex<Observed>,
-    /// What the other sites have last reported.
+    /// The health that each other site has last reported.
     pub(crate) standby_health: Mutex<BTreeMap<String, SiteHealth>>,
 }
 
 impl Context {
     pub(crate) async fn send(&self, input: impl Into<Input>) {
-        // Fails only during shutdown.
+        // The send fails only while the driver is stopping.
         let _ = self.inputs.send(input.into()).await;
     }
 
@@ -298,7 +305,7 @@ impl Context {
         .await
     }
 
-    /// Reads the cluster and compares its history with that of the home in `newest`.
+    /// Reads the site's cluster, and finds the revisions that it does not share with the home that the record `newest` names.
     pub(crate) async fn find_divergence(
         &self,
         newest: Option<&Topology>,

@@ -1,12 +1,19 @@
-//! Keeps a home that has lost revisions from serving (decision 0018).
+//! Keeps a home whose etcd has lost revisions from serving (decision 0018).
 //!
-//! A cluster can come back without its last writes: from a restored disk, or after a power failure with a write
-//! cache. A hub therefore serves only after it has compared the cluster with its standbys' positions. After each
-//! new connection to etcd, it also compares the cluster with its own log. A home that fails the comparison stops
-//! renewing its lease, so that the standby in sync takes over.
+//! A cluster can come back without its last writes: from a restored disk, or after a power failure with a write cache. It then uses
+//! their revision numbers again, and would serve without writes that it has acknowledged. The elected hub detects this in two ways:
 //!
-//! A home that has continued without the lost revisions does not stop when their standby returns. Its clients have
-//! seen later writes by then, and a failover would lose those.
+//! - Before it serves, the hub compares the cluster with the positions of the standbys that may have confirmed a write.
+//! - After each new connection to etcd, the hub compares the cluster with the log that it has read itself. A cluster can lose
+//!   revisions only while it is down, so no other check is needed in between.
+//!
+//! The result is one of the facts from which the hub's authority is derived, so responses wait during a comparison. A home that
+//! fails the comparison stops renewing its lease, so that the standby in sync takes over.
+//!
+//! There is one exception. If the home has already continued without the lost revisions, it does not stop when the standby that has
+//! them returns. Its clients have seen later writes by then, and a failover would lose those.
+//!
+//! This file also has the standby's side: [`position`] reports the standby's revision with the checksums of its last commits.
 
 use std::{
     sync::{Arc, Weak},
@@ -38,7 +45,7 @@ use crate::{
 /// How often a comparison that has not passed is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How soon a new connection to etcd is noticed if no call is waiting for that.
+/// How often the hub checks for a new connection to etcd, while no waiting call wakes it earlier.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a standby reads its position while no mirror provides it.
@@ -71,19 +78,26 @@ pub(crate) async fn run(cx: Arc<Context>) {
     }
 }
 
-/// Returns if the cluster has lost revisions, so that all state which refers to them starts again.
+/// Keeps the result of the comparison current. Returns only if the cluster has lost revisions that this hub had read, so that the
+/// caller discards all state that refers to them.
 async fn check_home(cx: &Context, epoch: Epoch) {
     let standbys = &cx.parts.standbys;
     let failover = cx.parts.config.failover;
-    // An asynchronous home without an arbiter promises nothing about its standbys.
+    // An asynchronous home without an arbiter serves in any case, because it makes no guarantee about its standbys.
     let is_enforced = standbys.exist() && (failover.is_synchronous() || failover.has_arbiter());
     // No standby can be ahead in an epoch that this hub has only just started.
     let is_new = *cx.started_epoch.lock() == Some(epoch);
-    // A change of the sites may have replaced the only standby that could confirm the history once more.
+    // Reuse the result of this hub's previous driver, if that was restarted for a change of the sites. The change may have removed
+    // the only standby that could confirm the history again.
     let checked = History::CheckedAt(cx.parts.authority.connections());
     let is_checked = cx.parts.kept_history.lock().take() == Some((epoch, checked));
-    let mut doubt = (is_enforced && !is_new && !is_checked).then(Instant::now);
-    // The cluster's revision when the doubt ended although some standby had not confirmed its history.
+    // While `doubt` is set, the hub does not serve. It holds the time when the doubt began.
+    let mut doubt = if is_enforced && !is_new && !is_checked {
+        Some(Instant::now())
+    } else {
+        None
+    };
+    // The cluster's revision when the hub began to serve, if some standby had not confirmed the history by then.
     let mut continued_at = None;
 
     loop {
@@ -104,8 +118,8 @@ async fn check_home(cx: &Context, epoch: Epoch) {
             }
         }
         let has_continued = continued_at.is_some_and(|revision| standbys.released() > revision);
-        // Without an arbiter, no record says that an earlier hub has continued. A mirror that has seen the other
-        // history shows it.
+        // Without an arbiter, no record shows that an earlier hub has already continued without the lost revisions. But a standby
+        // whose mirror has found a mismatch has seen the new history, which proves it.
         let has_seen_other_history =
             |region: &str| !failover.has_arbiter() && standbys.mismatched().contains(region);
         let blocks = |region: &str| {
@@ -156,9 +170,10 @@ async fn check_home(cx: &Context, epoch: Epoch) {
         if findings.blocking.is_some() {
             doubt.get_or_insert_with(Instant::now);
         }
-        let history = doubt
-            .is_none()
-            .then_some((epoch, History::CheckedAt(connections)));
+        let history = match doubt {
+            None => Some((epoch, History::CheckedAt(connections))),
+            Some(_) => None,
+        };
         if cx.tenure.read(|tenure| tenure.history) != history {
             cx.tenure.update(|tenure| tenure.history = history);
         }
@@ -175,14 +190,15 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 )
                 .await,
             ),
-            // Every waiting call would wake this task.
+            // Sleep instead of waiting for a notification, because every waiting call would send one.
             (Some(_), false) => sleep(RETRY_DELAY).await,
             (_, true) => sleep(RETRY_DELAY / 10).await,
         }
     }
 }
 
-/// Whether etcd still has the end of this hub's log after `connections` connections.
+/// Whether etcd still has the last commits that this hub has read from it. It asks etcd only if `connections` has changed since the
+/// last check.
 async fn check_own_log(cx: &Context, connections: u64) -> Result<bool, CallError> {
     planted!(TrustsNewConnection, return Ok(true));
     let (tail, checked) = cx.parts.standbys.own_tail();
@@ -195,7 +211,7 @@ async fn check_own_log(cx: &Context, connections: u64) -> Result<bool, CallError
     Ok(is_intact)
 }
 
-/// Asks all members, so that a frozen one delays nothing.
+/// Whether the site's cluster has `tail`. It asks all members at once, so that a frozen member causes no delay.
 async fn is_in_cluster(cx: &Context, tail: &Tail) -> Result<bool, CallError> {
     let checks = cx
         .copy
@@ -205,7 +221,8 @@ async fn is_in_cluster(cx: &Context, tail: &Tail) -> Result<bool, CallError> {
     Ok(select_ok(checks).await?.0)
 }
 
-/// Returns the standby in sync if it has not reported, and the arbiter's record shows that it has more.
+/// Returns the standby in sync if it has not reported yet, and the arbiter's record shows that it has a higher revision than this
+/// cluster.
 async fn recorded_standby_is_ahead(
     cx: &Context,
     epoch: Epoch,
@@ -218,7 +235,8 @@ async fn recorded_standby_is_ahead(
     else {
         return Ok(None);
     };
-    Ok((record::revision(&cx.local.cluster).await? < stored).then_some(region))
+    let is_ahead = record::revision(&cx.local.cluster).await? < stored;
+    Ok(is_ahead.then_some(region))
 }
 
 /// Whether every standby that can have confirmed a write is known to be `consistent`, or is no longer required.
@@ -235,13 +253,14 @@ fn has_compared_enough(cx: &Context, since: Instant, consistent: &[String], ahea
     if accepts_any && !config.failover.is_synchronous() {
         return true;
     }
-    // If any standby can confirm a write, the first to report may not be the one that did.
+    // If any standby can confirm a write, the first standby to report may not have the latest confirmed write. So wait a while for
+    // the others.
     let is_early = consistent.len() + ahead < config.others().count()
         && since.elapsed() < config.timeouts.standby_timeout;
     cx.parts.standbys.include_required(consistent, false) && !(accepts_any && is_early)
 }
 
-/// The home's log, for the mirror. It notes the checksum of each commit that the standby has not stored yet.
+/// Wraps the home's log for a standby's mirror, and records the checksum of each commit that the standby has not stored yet.
 pub(crate) struct ChecksumLog {
     pub(crate) log: Arc<dyn Log>,
     pub(crate) cx: Weak<Context>,
@@ -258,7 +277,8 @@ impl Log for ChecksumLog {
         let cx = self.cx.clone();
         let noted = commits.inspect_ok(move |commits| {
             let Some(cx) = cx.upgrade() else { return };
-            // The mirror also reads revisions that the standby has, to compare them. Those may differ.
+            // Skip the revisions that the standby already has. The mirror reads them only to compare them, and the home's may
+            // differ.
             let mirrored = cx.position();
             let new = commits.iter().filter(|commit| commit.revision > mirrored);
             let checksums: Vec<_> = new
@@ -272,7 +292,7 @@ impl Log for ChecksumLog {
     }
 }
 
-/// Returns what this site's cluster has stored.
+/// Returns the position that this standby reports to the home: its epoch, its revision and the checksums of its last commits.
 pub(crate) fn position(cx: &Context) -> StandbyPosition {
     let mirrored = cx.mirror_position();
     let cannot_take_over = cx.observed.lock().cannot_take_over;
@@ -333,13 +353,13 @@ pub(crate) async fn track_position(cx: Arc<Context>) {
 async fn read_position(cx: &Context, mut at: Position) -> Result<(Epoch, Tail), CallError> {
     if at.revision == Revision::ZERO {
         let local = cx.read_local().await?;
-        // What anyone but a mirror has written says nothing about the home.
-        at = match local.record.filter(|_| local.is_mirrored) {
-            Some((record, _)) => Position {
+        // If anyone but a mirror wrote the last revisions, they say nothing about the home. Report an empty cluster then.
+        at = match &local.record {
+            Some((record, _)) if local.is_mirrored => Position {
                 epoch: record.epoch(),
                 revision: local.revision,
             },
-            None => Position {
+            Some(_) | None => Position {
                 epoch: Epoch::ZERO,
                 revision: Revision::new(1),
             },

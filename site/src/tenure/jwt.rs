@@ -1,7 +1,8 @@
-//! Finds the standbys whose etcd rejects the home's JWTs.
+//! Finds the standbys whose etcd would reject the home's JWTs, so that the status can warn before a move.
 //!
-//! etcd reports neither `--auth-token` nor its keys, so each standby tries the token of the home's hub. After a move,
-//! a hub repeats the logins that it has seen, but cannot replace a token that another service has signed.
+//! After a move, the new home's hub can replace the token of a login that a hub has seen. It cannot replace a token that another
+//! service has signed, so every site's etcd must accept the same JWTs. etcd reports neither `--auth-token` nor its keys. The home's
+//! hub therefore sends its own token to each standby, which tries it.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Whether an etcd accepts a token.
 type Acceptance = Result<(), TokenRejection>;
 
-/// Keeps the entry of `region` in the home's health current.
+/// Keeps recording in the home's health whether the standby in `region` rejects the home's JWTs. Never returns.
 pub(super) async fn monitor(cx: &Context, epoch: Epoch, region: &str) {
     loop {
         if let Some(acceptance) = check_at(cx, epoch, region).await {
@@ -38,14 +39,14 @@ pub(super) async fn monitor(cx: &Context, epoch: Epoch, region: &str) {
     }
 }
 
-/// Returns `None` if either site does not respond.
+/// Lets the standby in `region` try this hub's token. Returns `None` if either site does not respond, or if the token is outdated.
 async fn check_at(cx: &Context, epoch: Epoch, region: &str) -> Option<Acceptance> {
     if !cx.parts.users.cache.known().version.enabled {
         return Some(Ok(()));
     }
     let login = cx.local.cluster.login_metadata().await.ok()?;
     let token = login.get("token")?.to_str().ok()?;
-    // A simple token has two parts.
+    // Only a JWT has three parts. A simple token, which has two, works in no other cluster anyway.
     if token.split('.').count() != 3 {
         return Some(Ok(()));
     }
@@ -55,14 +56,14 @@ async fn check_at(cx: &Context, epoch: Epoch, region: &str) -> Option<Acceptance
     };
     let acceptance: Acceptance = peers::send(&cx.parts.hub, region, &request).await?;
     if acceptance.is_err() && check(cx, token).await?.is_err() {
-        // The token has ended here too. A read replaces it.
+        // The home rejects the token too, so the standby's answer means nothing. A read makes the client log in again.
         let _ = timeout(CHECK_TIMEOUT, cx.local.cluster.get(topology::KEY)).await;
         return None;
     }
     Some(acceptance)
 }
 
-/// Tries `token` at this site's etcd. Returns `None` if that does not respond.
+/// Tries `token` at this site's etcd. Returns `None` if etcd does not respond.
 pub(crate) async fn check(cx: &Context, token: &str) -> Option<Acceptance> {
     let check = TokenCheck {
         home: cx.local.cluster.home().as_ref(),

@@ -1,4 +1,8 @@
-//! Keeps the [`Holds`](crate::serve::holds::Holds) of the home's hub current: reads their setting, and examines the log.
+//! Keeps the [`Holds`](crate::serve::holds::Holds) of the home's hub current.
+//!
+//! With *local reads*, gateways serve linearizable reads of some prefixes without asking the home. In return, the hub must hide
+//! each change of those prefixes from all clients for a short time. This task reads the setting from etcd. While local reads are
+//! on, it also passes every commit of the log to the holds, and releases revisions when their hold ends.
 
 use std::time::Duration;
 
@@ -9,7 +13,7 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 
 use crate::{role::record::with_timeout, serve::holds::LocalReads, tenure::context::Context};
 
-/// How soon a hub notices that local reads were turned on. Until then it offers none, so a delay is safe.
+/// How soon a hub notices that local reads were turned on. Until then the hub offers no local reads, so a delay is safe.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -17,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Reads the setting from etcd, and applies it. The first call in an epoch must end before the hub serves.
 pub(crate) async fn load(cx: &Context, is_first: bool) {
     loop {
-        // Asks all members, so that a frozen one delays nothing.
+        // Ask all members at once, so that a frozen member causes no delay.
         let members = cx.copy.members.iter();
         let reads = members.map(|member| with_timeout(member.get(LocalReads::KEY)).boxed());
         if let Ok(((header, record), _)) = select_ok(reads).await {
@@ -28,7 +32,7 @@ pub(crate) async fn load(cx: &Context, is_first: bool) {
     }
 }
 
-/// Never returns.
+/// Follows the log while local reads are on, and polls the setting while they are off. Never returns.
 pub(crate) async fn run(cx: &Context) {
     let standbys = &cx.parts.standbys;
     loop {
@@ -47,7 +51,7 @@ pub(crate) async fn run(cx: &Context) {
     }
 }
 
-/// Examines the log until local reads are turned off. Returns `None` if it fails first.
+/// Examines the log until local reads are turned off. Returns `None` if reading the log fails before that.
 async fn examine_log(cx: &Context) -> Option<()> {
     let standbys = &cx.parts.standbys;
     let log = cx.parts.hub.unreleased_log();

@@ -1,4 +1,10 @@
-//! Background tasks that observe the site's cluster and its peers. They run until the site stops.
+//! Background tasks with which the elected hub observes its site's etcd and the other sites.
+//!
+//! - They tell the driver, the task that decides the site's role, about the topology record: both the record in the site's own
+//!   cluster, and the records that other nodes send.
+//! - They poll the health of etcd's members, of the state directory and of the hub's certificate, for the status and for the checks
+//!   before a move.
+//! - They find the lowest request size limit of any standby, so that the hub can reject a write that a standby could not store.
 
 use std::{
     path::Path,
@@ -41,6 +47,7 @@ pub(crate) async fn run(cx: Arc<Context>, peer_wait: Duration) {
     );
 }
 
+/// Reads the topology record whenever that is requested, and sends the result to the driver.
 async fn read_on_request(cx: &Context) {
     loop {
         cx.read_requests.notified().await;
@@ -53,12 +60,14 @@ async fn read_on_request(cx: &Context) {
             }
             backoff.pause().await;
         };
-        // The cluster was restored to an earlier revision.
+        // The cluster was restored to an earlier revision, so the audit of direct writes starts again.
         if local.revision < audited {
             cx.parts.audit.restart(local.revision);
         }
         let cluster = &cx.local.cluster;
         let trust = &cx.parts.config.trust;
+        // A client may have deleted the hand-over of a switchover. Find it in etcd's history, so that this site does not lead
+        // again.
         if local.record.is_none()
             && let Some(saved) = cx.state.get().record
             && saved.leads(&cx.parts.config.region)
@@ -71,12 +80,11 @@ async fn read_on_request(cx: &Context) {
     }
 }
 
-/// Sends peers' records to the driver, and [`Event::PeersQueried`] once all other sites have responded or
-/// `peer_wait` has passed. A record alone does not count as a response, because this region's own gateways
-/// may send an outdated one.
+/// Sends peers' topology records to the driver. Also sends [`Event::PeersQueried`] once all other sites have responded or
+/// `peer_wait` has passed.
 ///
-/// After damage to the state file, `peer_wait` applies only if the arbiter prevents a second home, or if another
-/// site has responded as the home.
+/// A record alone does not count as a response, because this region's own gateways may send an outdated record. After damage to the
+/// state file, `peer_wait` applies only if the arbiter prevents a second home, or if another site has responded as the home.
 async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
     let mut records = cx.parts.host.topologies();
     let mut responded = cx.parts.node.confirmed_regions();
@@ -90,9 +98,9 @@ async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
         tracing::warn!("the state file was damaged; restoring it from etcd and the other sites");
     }
     loop {
-        // Checked first, so that the records of these sites are forwarded before `PeersQueried`.
+        // Read who has responded before reading the record, so that those sites' records are forwarded before `PeersQueried`.
         let regions = responded.borrow_and_update().clone();
-        let has_all = others.iter().all(|other| regions.contains(*other));
+        let has_all = others.iter().all(|site| regions.contains(*site));
         let record = records.borrow_and_update().clone();
         if let Some(record) = record.filter(|record| forwarded.as_ref() != Some(record)) {
             forwarded = Some(record.clone());
@@ -156,7 +164,7 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     let (members, disk) = tokio::join!(members, timeout(PROBE_TIMEOUT, disk));
     check_certificate(cx);
     let alarm = &cx.parts.gate.space_alarm;
-    if let Some(largest) = members.iter().flatten().map(|it| it.db_bytes).max() {
+    if let Some(largest) = members.iter().flatten().map(|member| member.db_bytes).max() {
         alarm.observe(largest);
     }
     let mut health = cx.health.lock();
@@ -173,7 +181,8 @@ pub(crate) async fn refresh(cx: &Context) -> SiteHealth {
     health.clone()
 }
 
-/// Checks the hub's certificate now. Unlike [`refresh`], it does not wait for the members or the disk.
+/// Checks now that the hub's certificate can sign a topology record. Unlike [`refresh`], it does not wait for the members or the
+/// disk.
 pub(crate) fn check_certificate(cx: &Context) {
     let mut trial = cx.role().record().cloned();
     if let Some(trial) = &mut trial {
@@ -238,7 +247,7 @@ async fn poll_limits(cx: &Context) {
     let members = &cx.local.members;
     let mut probed = None;
     loop {
-        // A member's flags change only when it restarts.
+        // A member's flags change only when it restarts, so probe them again only after a new connection.
         let connections: u64 = members
             .iter()
             .map(|member| member.home().connections())

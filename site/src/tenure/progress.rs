@@ -1,6 +1,10 @@
-//! Reports the progress of a move to the operator's command and in the site's status.
+//! Reports the progress of a move of the home (a switchover or a failover) to the operator's command and in the site's status.
 //!
-//! Every move reports exactly one outcome. A slow reader never delays it.
+//! A [`Move`] is created for each request, and passes from the checks to the driver, the task that changes the site's role. The
+//! driver shows it every transition of the role machine, and the `Move` turns those into lines of output.
+//!
+//! Every move reports exactly one outcome. A slow reader never delays the move: steps that do not fit into the channel are dropped,
+//! and the last slot is reserved for the outcome.
 
 use std::time::Duration;
 
@@ -23,16 +27,16 @@ pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a command waits for a rollback to be stored after writes have resumed.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A move has about twenty steps.
+/// The most steps that are stored or buffered. A move has about twenty.
 const STEPS_MAX: usize = 64;
 
 /// The kind of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveKind {
-    /// Planned: nothing is lost.
+    /// A planned move, which loses nothing.
     Switchover,
-    /// Unplanned: writes may be lost.
+    /// An unplanned move, which may lose writes.
     Failover,
 }
 
@@ -74,7 +78,7 @@ pub enum MoveProgress {
         text: String,
         /// The new epoch.
         epoch: Option<Epoch>,
-        /// Its first revision.
+        /// The first revision of the new epoch.
         base: Option<i64>,
         /// How long writes were paused.
         pause_ms: Option<u64>,
@@ -95,7 +99,7 @@ pub enum MoveProgress {
 /// One step of a move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StepRecord {
-    /// The phase that it belongs to.
+    /// The phase that the step belongs to.
     pub step: MoveStep,
     /// What happened.
     pub text: String,
@@ -133,7 +137,7 @@ pub(crate) struct Move {
     pub(crate) claimed_epoch: Option<Epoch>,
     /// If a restored cluster is being adopted, the revision up to which it has the original history.
     pub(crate) shared_revision: Option<Revision>,
-    /// The leases that the target of a switchover lacks.
+    /// The leases that have changed since the target of a switchover copied all leases.
     pub(crate) changed_leases: Option<ChangedLeases>,
     /// The revision up to which the target of a switchover is known to be compacted.
     pub(crate) compacted: Revision,
@@ -209,7 +213,7 @@ impl Move {
         });
     }
 
-    /// Reports success with the new epoch's record, or without one for a dry run.
+    /// Reports success. `new` is the record of the new epoch, or `None` for a dry run.
     pub(crate) fn succeed(&mut self, new: Option<&Topology>) {
         let text = match new {
             Some(new) => format!(
@@ -228,7 +232,7 @@ impl Move {
     }
 
     fn end(&mut self, outcome: MoveProgress) {
-        // The command may have exited.
+        // The send fails if the operator's command has exited.
         let _ = self.output.try_send(outcome.clone());
         self.status.ended = Some(outcome);
         self.changed_leases = None;

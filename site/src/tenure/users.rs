@@ -1,4 +1,13 @@
-//! Sends the home's users and logins to the standbys, and copies the users into a standby's cluster (decision 0020).
+//! Keeps etcd's users, roles and passwords the same at all sites (decision 0020).
+//!
+//! Users are not in the revision log, so the mirror does not copy them. The elected hubs do:
+//!
+//! 1. The home's hub keeps a copy of the users. It polls etcd's auth revision to detect changes that bypassed the hub.
+//! 2. It sends all users with their version to each standby. Sending the whole state handles a single change, a standby that was
+//!    away, and a standby that someone has edited in the same way.
+//! 3. The standby's hub applies the difference to its cluster, and confirms the version.
+//!
+//! The hubs also exchange the recorded logins of clients, so that tokens stay valid after a move (see `users::logins`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a standby is compared with the home while nothing changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Never returns.
+/// Runs the home's tasks while this hub serves, and the standby's tasks otherwise. Never returns.
 pub(crate) async fn run(cx: Arc<Context>) {
     let mut states = cx.parts.authority.subscribe();
     let cx = &*cx;
@@ -70,6 +79,7 @@ async fn lead(cx: &Context, epoch: Epoch) {
     );
 }
 
+/// Keeps the home's copy of the users current. Reads them from a snapshot of etcd only if they have changed without this hub.
 async fn read_users(cx: &Context) {
     let state = &cx.parts.users;
     let mut unchanged_at = Instant::now();
@@ -94,7 +104,7 @@ async fn read_users(cx: &Context) {
         if is_read {
             unchanged_at = started;
         }
-        // Each poll is a write to etcd's disk, and clients cannot reach a managed cluster.
+        // Poll a managed cluster less often. Each poll is a write to etcd's disk, and clients cannot reach that cluster directly.
         let interval = if is_read && cx.parts.config.is_managed {
             REFRESH_INTERVAL
         } else {
@@ -105,7 +115,7 @@ async fn read_users(cx: &Context) {
             std::mem::replace(&mut home.is_unsupported, is_unsupported) != is_unsupported
         });
         let is_harmless = is_unsupported && cx.health.lock().auth != Some(true);
-        let error = read.err().filter(|_| !is_harmless);
+        let error = if is_harmless { None } else { read.err() };
         state
             .set_problem(error.map(|error| {
                 format!("the home's users cannot be copied to the standbys: {error}")
@@ -118,7 +128,7 @@ async fn read_users(cx: &Context) {
     }
 }
 
-/// Handles whether this site's etcd has authentication enabled.
+/// Reacts if authentication has been enabled or disabled in this site's etcd.
 async fn note_enabled(cx: &Context, is_enabled: bool, was_enabled: &mut bool) {
     if std::mem::replace(was_enabled, is_enabled) != is_enabled {
         if !is_enabled {
@@ -128,8 +138,10 @@ async fn note_enabled(cx: &Context, is_enabled: bool, was_enabled: &mut bool) {
     }
 }
 
-/// Sets the built-in users up where `AuthEnable` does not: for a new password or frontend, and at an external cluster,
-/// whose operator may enable authentication there directly at any time.
+/// Creates and updates the built-in users, with which Meridian's own nodes log in.
+///
+/// A client's `AuthEnable` call creates them too. This task covers the other cases: a new password, a new frontend, and an external
+/// cluster, whose operator may enable authentication there directly at any time.
 async fn keep_own_users(cx: &Context) {
     let state = &cx.parts.users;
     let mut checked = None;
@@ -163,8 +175,8 @@ async fn measure_token_ttl(cx: &Context) {
     }
 }
 
-/// Whether this hub is the home's, and the standby in `region` is a copy of its cluster. A home that was restored
-/// from a backup must not overwrite newer users.
+/// Whether this hub may send users to the standby in `region`. The hub must be elected, and the standby must be a copy of this
+/// cluster. Otherwise a home that was restored from a backup could overwrite newer users.
 fn may_send(cx: &Context, region: &str) -> bool {
     let authority = &cx.parts.authority;
     let validity = authority.state().authority.validity();
@@ -174,6 +186,8 @@ fn may_send(cx: &Context, region: &str) -> bool {
             .is_none()
 }
 
+/// Sends the home's users to the standby in `region` after each change, and checks every second that it still has them. Never
+/// returns.
 async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
     let state = &cx.parts.users;
     let mut changes = cx.parts.users.cache.subscribe();
@@ -196,7 +210,11 @@ async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
         let update = Update {
             epoch,
             version: known.version,
-            users: known.users.as_deref().filter(|_| is_new).cloned(),
+            users: if is_new {
+                known.users.as_deref().cloned()
+            } else {
+                None
+            },
         };
         let pause = match peers::send(&cx.parts.hub, region, &PeerRequest::Users(update)).await {
             Some(true) => {
@@ -217,7 +235,7 @@ async fn send_users(cx: &Context, epoch: Epoch, region: &str) {
     }
 }
 
-/// Sends logins to a standby, and fetches those that it has from this site's earlier hubs.
+/// Sends logins to a standby, and fetches the logins that the standby has received from earlier hubs. Never returns.
 async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
     let state = &cx.parts.users;
     let mut added = cx.parts.users.logins.added.subscribe();
@@ -238,7 +256,7 @@ async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
-            // Another hub of that site has none of the earlier batches.
+            // If a different hub of that site has responded, it has none of the earlier batches, so start again.
             let is_other = theirs.end.table != received.table;
             (sent, received) = (if is_other { Cursor::default() } else { end }, theirs.end);
             let has_more = is_full || is_other || theirs.is_full();
@@ -251,8 +269,9 @@ async fn exchange_logins(cx: &Context, epoch: Epoch, region: &str) {
     }
 }
 
+/// On a standby, applies the users that the home has last sent to the site's cluster. Never returns.
 async fn copy_users(cx: &Context) {
-    // With this tenure's client, whose writes end with the tenure.
+    // Use this tenure's client, so that no write is sent after this hub has lost its election.
     let state = &cx.parts.users;
     let store = UserStore::new(cx.copy.cluster.clone());
     let is_standby = || {
@@ -278,7 +297,7 @@ async fn copy_users(cx: &Context) {
         };
         let set_progress = |progress| {
             state.received.send_modify(|received| {
-                let is_wanted = |other: &Arc<Users>| Arc::ptr_eq(other, &users);
+                let is_wanted = |received: &Arc<Users>| Arc::ptr_eq(received, &users);
                 if let Some(last) = received
                     .as_mut()
                     .filter(|last| last.users.as_ref().is_some_and(is_wanted))
@@ -295,7 +314,7 @@ async fn copy_users(cx: &Context) {
                 store.copy((version, &users), is_standby).await
             }
             Err(UsersError::Unsupported) if version.is_initial() => Ok(()),
-            // An outage changes no user.
+            // An outage of etcd changes no user, so a copy that was current stays current.
             Err(UsersError::Call(_)) if state.is_current() => continue,
             Err(error) => Err(error),
         };

@@ -1,8 +1,9 @@
-//! A model of a bucket, and the scenarios that only a bucket has (decision 0055).
+//! A model of a bucket as the arbiter, which records the site that is the home, and the scenarios that only a bucket has (decision
+//! 0055).
 //!
-//! The model keeps its objects in the arbiter's simulated cluster, so it has all faults of that cluster: outages, slow
-//! requests, lost responses and late writes. It adds what real buckets do: a version depends only on the contents, and an
-//! object accepts one write per second.
+//! The model keeps its objects in the arbiter's simulated etcd cluster, so it has all faults of that cluster: outages, slow
+//! requests, lost responses and late writes. It adds what real buckets do: a version depends only on the contents, and an object
+//! accepts one write per second.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,7 +34,7 @@ use crate::{
 const OBJECT: &str = "object";
 const URL: &str = "s3://arbiter";
 
-/// It differs from the generation of the simulated cluster, which is zero.
+/// The bucket's generation as an arbiter. It differs from the generation of the simulated cluster, which is zero.
 const GENERATION: i64 = 1;
 
 const TWO_SITES: Setup = Setup {
@@ -218,7 +219,7 @@ pub(super) async fn partition_idle_sites(world: &World) -> Checked {
             .status(EU)
             .is_some_and(|status| !status.failover.home_renews)
         {
-            // The home would otherwise read the claim, which ends its lease early.
+            // Cut the home off from the bucket too. It would otherwise read the standby's claim, which ends its lease early.
             let _no_bucket = Fault::Partition(ARBITER).inject(world, US).await;
             sleep(world.setup.home_lease).await;
             return Err("the standby has missed the home's renewals".to_owned());
@@ -228,7 +229,7 @@ pub(super) async fn partition_idle_sites(world: &World) -> Checked {
     Ok(())
 }
 
-/// Leaves `US` only the bucket. The gateway in `SA` would otherwise bring it the news of a failover.
+/// Cuts `US` off from everything but the bucket. The gateway in `SA` would otherwise pass on the record of a failover.
 async fn cut_from_other_regions(world: &World) -> [Heal; 2] {
     [
         Fault::Partition(EU).inject(world, US).await,
@@ -256,7 +257,7 @@ pub(super) async fn restore_older_object(world: &World) -> Checked {
         .await
 }
 
-/// Changes from the cluster to the bucket, while the standby misses that and is then cut off from the home.
+/// Changes the arbiter from the cluster to the bucket. The standby misses that change, and is then cut off from the home.
 pub(super) async fn change_past_the_standby(world: &World) -> Checked {
     world.until_in_sync().await?;
     world.prepare_bucket().await;

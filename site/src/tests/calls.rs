@@ -1,4 +1,7 @@
-//! Calls and streams that wait at the gate, or are open while the home moves.
+//! Simulated scenarios for the hub's gate, which decides whether a call goes to etcd, is forwarded or waits.
+//!
+//! They cover calls and streams that are in progress while the home moves, auth tokens of a former home, and requests that a hub
+//! must refuse.
 
 use std::sync::{
     Arc, Weak,
@@ -268,9 +271,8 @@ fn demoted_hub_repeats_reads_and_unsent_writes_but_no_write_that_it_has_sent() {
             let gate = gate(world, US);
             let count = || History::of(world, EU).last();
             let _slow = world.etcd[US].intercept(|call| {
-                call.message
-                    .ends_with(b"key")
-                    .then_some(Interference::Delay(ms(9_000)))
+                let has_test_key = call.message.ends_with(b"key");
+                has_test_key.then_some(Interference::Delay(ms(9_000)))
             });
             let mut sent = gate.unary(put(0));
             let mut read = gate.unary(get());
@@ -343,8 +345,8 @@ fn home_without_a_lease_answers_only_the_reads_of_mirrors() {
     );
 }
 
-/// Makes a cluster treat tokens as etcd 3.4 does at raft index `index`: it rejects a malformed one, and blocks on
-/// one from a later index.
+/// Makes a cluster treat tokens as etcd 3.4 does at raft index `index`: it rejects a malformed token, and blocks on a token from a
+/// later index.
 fn validate_tokens(world: &World, site: usize, index: u64) -> Heal {
     world.etcd[site].intercept(move |call| {
         let token = call.metadata.get("token")?.to_str().ok()?.split_once('.');
@@ -353,7 +355,8 @@ fn validate_tokens(world: &World, site: usize, index: u64) -> Heal {
                 EtcdError::INVALID_AUTH_TOKEN.into()
             ))),
             Some(issued) => {
-                (issued.cast_unsigned() > index).then_some(Interference::Delay(ms(3_600_000)))
+                let is_from_later_index = issued.cast_unsigned() > index;
+                is_from_later_index.then_some(Interference::Delay(ms(3_600_000)))
             }
         }
     })
@@ -424,7 +427,7 @@ fn tokens_on_which_etcd_would_block_are_rejected_and_delay_no_switchover() {
     });
 }
 
-/// Claims to have stored everything that the home has.
+/// A fake standby that claims to have stored everything that the home has.
 struct Liar(Weak<World>, Epoch);
 
 #[meridian_macros::async_trait]

@@ -1,4 +1,7 @@
-//! The clients of each node, and a record of everything that they have seen.
+//! The simulated clients of each node, and a record of everything that they have seen.
+//!
+//! Every put has a unique value, and every response is recorded with its epoch and revision. At the end of a run, `invariants`
+//! compares that record with the clusters' histories.
 
 use std::sync::{
     Arc, OnceLock,
@@ -20,7 +23,7 @@ use super::ms;
 
 pub(super) const KEYS: usize = 6;
 
-/// The prefix that a run may give local reads, and one of the keys.
+/// The prefix for which a run may enable local reads. It is also one of the clients' keys.
 pub(super) const LOCAL_PREFIX: &str = "key0";
 
 /// The state of a key at a position, as a client has seen it.
@@ -40,9 +43,9 @@ pub(super) struct Observation {
 pub(super) enum Kind {
     Write,
     LinearizableRead,
-    /// Linearizable too, but its revision covers only the writes to [`LOCAL_PREFIX`].
+    /// A read that a gateway served locally. It is linearizable too, but its revision covers only the writes to [`LOCAL_PREFIX`].
     LocalRead,
-    /// A watch or a serializable read could show it.
+    /// The state was in a replica, so a watch or a serializable read could have shown it.
     Replicated,
 }
 
@@ -59,10 +62,13 @@ pub(super) fn key(number: usize) -> String {
 }
 
 pub(super) fn state_of(record: &Record) -> Option<(Revision, Vec<u8>)> {
-    (!record.is_tombstone()).then(|| (record.mod_revision(), record.fields().value.to_vec()))
+    if record.is_tombstone() {
+        return None;
+    }
+    Some((record.mod_revision(), record.fields().value.to_vec()))
 }
 
-/// Uses one node as its etcd frontend does.
+/// A client of one node. It calls the node's engine as the etcd frontend does.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) node: Arc<str>,

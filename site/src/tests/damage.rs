@@ -1,4 +1,7 @@
-//! Sites whose state file, topology record or data is damaged.
+//! Simulated scenarios in which a site's state file, topology record or data is damaged.
+//!
+//! The state file and the record both say which epoch is current. A site that has lost them must recover from the other sites or
+//! through `meridian recover`, and a former home must not serve again.
 
 use meridian_etcd_api::etcdserverpb::{RangeRequest, RangeResponse};
 use meridian_home::{Method, authority, cluster::WriteOp};
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::{Recovery, maintenance::verification::verify_if_due, role::state};
 
-/// The hub starts again when the result is dropped.
+/// Stops the hub of `site` and damages its state file. The hub starts again when the result is dropped.
 fn damage_state_file(world: &World, site: usize) -> Heal {
     let hub = world.hub(site);
     let down = hub.crash();
@@ -223,8 +226,9 @@ fn scheduled_verification_keeps_a_damaged_standby_from_taking_over() {
                 header: Some(Default::default()),
                 ..Default::default()
             };
-            (call.method == Method::KvRange && !range.range_end.is_empty() && range.revision > 0)
-                .then(|| Interference::Respond(Ok(empty.encode_to_vec().into())))
+            let is_scan =
+                call.method == Method::KvRange && !range.range_end.is_empty() && range.revision > 0;
+            is_scan.then(|| Interference::Respond(Ok(empty.encode_to_vec().into())))
         });
         verify_if_due(&cx).await?;
         assert!(!cx.verification.last().unwrap().is_different(), "not due");

@@ -1,7 +1,7 @@
-//! An etcd cluster that can fail, and a hub's connection to it.
+//! A simulated etcd cluster that can fail, and a hub's connection to it.
 //!
-//! The cluster is the embedded home. The connection imitates `etcd-client`: its timeouts, its outcomes, its count
-//! of connections and its handling of [`Call::send_by`].
+//! The cluster is the embedded home, Meridian's in-process implementation of etcd's API. The connection imitates `etcd-client`: its
+//! timeouts, its outcomes, its count of connections and its handling of [`Call::send_by`].
 
 use std::{
     collections::BTreeSet,
@@ -47,13 +47,13 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What happens to a unary call instead of its normal handling.
 pub(super) enum Interference {
-    /// It arrives this much later.
+    /// The call arrives this much later.
     Delay(Duration),
-    /// It is not executed.
+    /// The call is not executed, and gets this result.
     Respond(Result<Bytes, CallError>),
-    /// It is not executed, and gets this response after this time.
+    /// The call is not executed, and gets this response after this time.
     RespondAfter(Duration, Bytes),
-    /// It times out at once, and is executed after this time.
+    /// The call times out at once, but is executed after this time.
     ExecuteLater(Duration),
 }
 
@@ -65,11 +65,11 @@ pub(super) struct Etcd {
     network: Arc<Network>,
     pub(super) disk: Mutex<MemoryDisk>,
     server: watch::Sender<Option<Arc<Server>>>,
-    /// What the cluster reports. It never checks a login.
+    /// Whether the cluster reports that authentication is enabled. It never checks a login.
     pub(super) has_auth: Mutex<bool>,
     outages: Rules<()>,
     stalls: Rules<()>,
-    /// The most time that a call takes longer.
+    /// The longest extra delay of a call.
     slowdowns: Rules<Duration>,
     interceptors: Rules<Interceptor>,
     /// The member of the hub at this address applies nothing, so its reads wait. It still passes renewals on to the leader.
@@ -80,11 +80,11 @@ pub(super) struct Etcd {
     pub(super) before_sending: Rules<Hook>,
     /// The revisions of writes that a fault has delayed after they had left their hub.
     pub(super) delayed: Mutex<BTreeSet<Revision>>,
-    /// Whether it executes the requests of a stream before the hub has read the earlier responses.
+    /// Whether the cluster executes the requests of a stream before the hub has read the earlier responses.
     pub(super) works_ahead: Mutex<bool>,
 }
 
-/// One run of the cluster.
+/// The cluster between one start and the next crash.
 struct Server {
     home: Arc<EmbeddedHome>,
     process: Arc<Process>,
@@ -249,9 +249,11 @@ impl Client {
     async fn wait_until_open(&self, server: &Server) -> Result<(), CallError> {
         let network = &self.etcd.network;
         let own = self.address;
-        let other = self.etcd.address;
+        let remote = self.etcd.address;
         while !server.stopped.is_cancelled() {
-            if !(network.is_cut(own, other) || network.is_cut(other, own) || self.etcd.is_stalled())
+            if !(network.is_cut(own, remote)
+                || network.is_cut(remote, own)
+                || self.etcd.is_stalled())
             {
                 return Ok(());
             }
@@ -401,7 +403,13 @@ impl Home for Client {
     }
 
     async fn unary(&self, call: Call) -> Result<Reply, CallError> {
-        let is_own = |ip: &IpAddr| (*ip == self.address.ip()).then_some(());
+        let is_own = |ip: &IpAddr| {
+            if *ip == self.address.ip() {
+                Some(())
+            } else {
+                None
+            }
+        };
         while call.method == Method::KvRange && self.etcd.lagging_members.find(is_own).is_some() {
             sleep(ms(10)).await;
         }
@@ -496,7 +504,8 @@ impl Log for Client {
         let (commits, server) = self.query(CALL_TIMEOUT, open).await?;
         let commits = self.receive(server, commits?);
         let slow = &self.etcd.slow_history;
-        let Some(delay) = slow.find(|(until, delay)| (from <= *until).then_some(*delay)) else {
+        let delay = slow.find(|(until, delay)| if from <= *until { Some(*delay) } else { None });
+        let Some(delay) = delay else {
             return Ok(commits);
         };
         let delayed = async move {

@@ -1,4 +1,8 @@
-//! The faults, what the contract promises during each, and the runs that a seed makes of them.
+//! The faults that the simulation injects into an installation, and the random runs that a seed makes of them.
+//!
+//! A run first injects one fault that the installation must tolerate without an operator, and checks that the other regions keep
+//! working while it lasts. It then injects several overlapping faults, and requires a recovery after they end. The *contract* is
+//! the set of guarantees that Meridian documents, which `invariants` checks.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -23,29 +27,29 @@ use super::{
 };
 use crate::Stage;
 
-/// A fault of a site. A fault of a hub hits the elected one.
+/// A fault of a site. A fault of a hub affects the site's elected hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     CrashHub,
     RestartHub,
     FreezeHub,
-    /// The hub freezes while a client's write is in its queues. An operator moves the home to this site as soon as
-    /// that is possible, and the hub resumes as soon as that has happened.
+    /// The hub freezes while a client's write is in its queues. An operator moves the home to the given site as soon as possible,
+    /// and the hub resumes right after that move.
     FreezeWithWrite(usize),
     /// Nothing reaches the port on which the hub accepts nodes.
     BlockPort,
     /// Only TCP passes to and from the region.
     BlockUdp,
     CutHubFromEtcd,
-    /// All hubs and the cluster.
+    /// All hubs of the site and its cluster crash.
     CrashSite,
-    /// From all other regions and the arbiter.
+    /// The site is cut off from all other regions and from the arbiter.
     Isolate,
-    /// From one region, or from the arbiter.
+    /// The site is cut off from one region, or from the arbiter.
     Partition(usize),
-    /// Only the packets to that region are lost.
+    /// Only the packets from the site to the given region are lost.
     PartitionOneWay(usize),
-    /// Between all regions: this many percent are lost, and the rest is delayed by up to this many milliseconds.
+    /// Between all regions, this percentage of packets is lost, and the rest is delayed by up to this many milliseconds.
     LoseAndDelay(u8, u64),
     Etcd(EtcdFault),
     Arbiter(EtcdFault),
@@ -68,7 +72,7 @@ pub(super) enum EtcdFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rollback {
     pub(super) restarts_hubs: bool,
-    /// What creates the lost revision again before a hub has reconnected.
+    /// What creates another revision with the lost revision's number before a hub has reconnected.
     pub(super) reuse: Option<Reuse>,
 }
 
@@ -95,7 +99,7 @@ impl Setup {
 }
 
 impl Fault {
-    /// The caller sets the target of a switchover.
+    /// Returns a random fault. The caller sets the target of a switchover.
     pub(super) fn random(random: &mut Rng) -> Self {
         let region = random.usize(..=ARBITER);
         let slow = EtcdFault::Slow(random.u64(20..1_500));
@@ -129,8 +133,7 @@ impl Fault {
         }
     }
 
-    /// Whether the other regions must recover without an operator while this fault of `site` lasts, if it is the only
-    /// one.
+    /// Whether the other regions must recover without an operator while this fault lasts, if there is no other fault.
     fn is_tolerated(self, setup: Setup, is_home: bool) -> bool {
         let tolerates_site =
             (setup.mode != Mode::Wait || setup.sites > 2) && (setup.has_arbiter || !is_home);
@@ -161,7 +164,7 @@ impl Fault {
         )
     }
 
-    /// Returns when the fault is in effect. A command has then ended.
+    /// Injects the fault, and returns once it is in effect. If the fault is an operator's command, that command has then ended.
     pub(super) async fn inject(self, world: &World, site: usize) -> Heal {
         let hub = world.hub(site);
         let etcd = &world.etcd[site];
@@ -279,7 +282,7 @@ impl Rollback {
         if std::mem::replace(&mut world.excuses.lock().disk_rolled_back, true) {
             return Err("a disk has been rolled back before".to_owned());
         }
-        // etcd expires only the leases that were granted past the hub.
+        // Grant the lease directly at etcd, because etcd expires only the leases that did not pass through the hub.
         if let (Some(Reuse::LeaseExpiry), Some(direct)) = (self.reuse, etcd.direct()) {
             let lease = LeaseId::new(1 << 41);
             let _ = timeout(ms(100), direct.lease_grant(lease, 2)).await;
@@ -292,11 +295,11 @@ impl Rollback {
         if world.home() != Some(site) {
             return Err("the site is not the home".to_owned());
         }
-        let hubs: Heal = world
-            .hubs_of(site)
-            .filter(|_| self.restarts_hubs)
-            .map(Node::crash)
-            .collect();
+        let hubs: Heal = if self.restarts_hubs {
+            world.hubs_of(site).map(Node::crash).collect()
+        } else {
+            Heal::default()
+        };
         let down = etcd.crash();
         let lost = History::of(world, site).last().get() - kept.get();
         disk.roll_back(index);
@@ -315,7 +318,8 @@ impl Rollback {
             (Some(Reuse::LeaseExpiry), _) => sleep(ms(2_010)).await,
             (Some(Reuse::Delete), Some(direct)) => {
                 world.excuses.lock().wrote_directly = true;
-                // Twice as many as there are keys, by putting each again.
+                // Use the lost revision numbers again. Deleting each key and then putting it again gives up to two revisions per
+                // key.
                 for number in (0..KEYS * 2).take(lost as usize) {
                     let key = key(number % KEYS).into();
                     let value = "direct".into();
@@ -397,12 +401,16 @@ pub(super) async fn recover(world: &World) -> Checked {
     }
 }
 
-/// `None` stands for the home, which gets most faults.
+/// Chooses the site for a fault. `None` stands for the home, which gets most faults.
 fn choose_site(setup: Setup, random: &mut Rng) -> Option<usize> {
-    (random.u8(..3) == 0).then(|| random.usize(..setup.sites))
+    if random.u8(..3) == 0 {
+        Some(random.usize(..setup.sites))
+    } else {
+        None
+    }
 }
 
-/// One tolerated fault, and then several that overlap.
+/// Injects one fault that must be tolerated, and then several faults that overlap.
 pub(super) async fn run(world: &World, random: &mut Rng) -> Checked {
     let setup = world.setup;
     world.settle().await?;
@@ -427,7 +435,7 @@ pub(super) struct Lasting {
     _heal: Heal,
 }
 
-/// Injects several faults that overlap. About the share `lasting` of them does not end, and is returned.
+/// Injects several faults that overlap. About the fraction `lasting` of them does not end, and those faults are returned.
 pub(super) async fn storm(
     world: &World,
     random: &mut Rng,
@@ -462,7 +470,10 @@ pub(super) async fn storm(
             // A command can take a minute to give up, and continues without its caller.
             let heal = timeout(ms(12_000), fault.inject(world, site)).await;
             sleep(ms(length)).await;
-            let _heal = heal.ok().filter(|_| lasts)?;
+            let _heal = heal.ok()?;
+            if !lasts {
+                return None;
+            }
             Some(Lasting {
                 fault,
                 site,

@@ -1,4 +1,6 @@
-//! Machines that stop in order, or crash, while a client writes.
+//! Simulated scenarios in which machines of a site stop, restart or crash while a client writes.
+//!
+//! A machine that is stopped on purpose must first hand its roles over, so that no write fails and the pause is short.
 
 use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
 
@@ -24,7 +26,8 @@ const AUTOMATIC: Setup = Setup {
     ..SMALL
 };
 
-/// Well below the 2 s after which a home notices a silent standby, or a standby a silent home.
+/// The longest pause of writes that a planned stop may cause. Well below the 2 s after which a home notices a silent standby, or a
+/// standby a silent home.
 const PAUSE_MAX: Duration = ms(900);
 
 /// What a client in another region has seen.
@@ -62,7 +65,7 @@ async fn write_during<T>(world: &World, event: impl Future<Output = T>) -> (T, W
     tokio::join!(event, writing)
 }
 
-/// Stops `hubs`, each `gap` after the one before. Their etcd fails with the last one if the site has no majority left.
+/// Stops `hubs`, with `gap` between them. If the site then has no majority left, its etcd fails together with the last hub.
 async fn stop(world: &World, hubs: &[&Arc<Node>], gap: Duration) -> Heal {
     let stops = (0..).zip(hubs).map(async |(index, hub)| {
         sleep(gap * index).await;
@@ -75,7 +78,7 @@ async fn stop(world: &World, hubs: &[&Arc<Node>], gap: Duration) -> Heal {
     Heal::from_iter(stopped)
 }
 
-/// Returns the hubs of `site`, the elected one first.
+/// Returns the hubs of `site`, starting with the elected hub.
 fn hubs_of(world: &World, site: usize) -> Vec<&Arc<Node>> {
     let mut hubs: Vec<_> = world.hubs_of(site).collect();
     hubs.sort_by_key(|hub| hub.driver().is_none());
@@ -161,7 +164,11 @@ fn home_stays_if_all_sites_stop_at_once() {
 fn home_that_cannot_hand_over_stops_promptly() {
     for is_paused in [false, true] {
         scenario(AUTOMATIC, async |world| {
-            let _standby_down = (!is_paused).then(|| world.hub(EU).crash());
+            let _standby_down = if is_paused {
+                None
+            } else {
+                Some(world.hub(EU).crash())
+            };
             let site = world.hub(US).site().unwrap();
             site.set_paused(is_paused).await;
             drop(site);
@@ -177,7 +184,8 @@ fn home_that_cannot_hand_over_stops_promptly() {
     }
 }
 
-/// The crash also stalls etcd for as long as an election of its leader takes. A hub that is only slow gets more time then.
+/// The crash also stalls etcd while it elects a leader. A hub that is only slow gets extra time in that case, but a crashed hub
+/// must not.
 #[test]
 fn crashed_hub_is_replaced_soon_after_etcd_has_a_leader_again() {
     const ELECTION: Duration = ms(1_200);
@@ -203,7 +211,7 @@ fn crashed_hub_is_replaced_soon_after_etcd_has_a_leader_again() {
     }
 }
 
-/// The elected hub's member has the most work, above all just after a hand-over.
+/// The elected hub's etcd member has the most work, above all just after a hand-over, so it is the most likely to lag.
 #[test]
 fn hub_whose_member_lags_fails_no_write_and_is_replaced_only_if_that_lasts() {
     let setup = Setup {

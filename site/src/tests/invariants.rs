@@ -1,4 +1,9 @@
-//! The guarantees of the contract, checked against the clusters' disks and what clients have seen.
+//! Checks Meridian's guarantees (the *contract*) in every simulated run, against the clusters' disks and what clients have seen.
+//!
+//! - During the run, [`monitor`] checks that at most one hub may acknowledge writes.
+//! - At the end, [`check_end`] checks that nothing that a client has seen is lost, and that the calls were linearizable.
+//!
+//! Some events, such as a failover in which the operator accepts any loss, weaken the guarantees. [`Excuses`] records them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +33,7 @@ pub(super) struct Excuses {
     pub(super) operator_failed_over: bool,
     /// A disk has lost revisions.
     pub(super) disk_rolled_back: bool,
-    /// The first of those, if the mode does not promise that a standby has them.
+    /// The first revision that a disk has lost, if the mode does not promise that a standby has it.
     pub(super) lost_by_disk: Option<Revision>,
     /// A client has written to a cluster directly.
     pub(super) wrote_directly: bool,
@@ -52,19 +57,19 @@ impl History {
         self.0.iter().filter_map(|change| topology_in(change))
     }
 
-    /// The first revision that `other` lacks or has with other contents.
+    /// Returns the first revision of this history that `other` lacks, or has with other contents.
     pub(super) fn first_missing_in(&self, other: &Self) -> Option<&Change> {
         let is_missing = |(index, change): &(usize, &Arc<Change>)| {
             other
                 .0
                 .get(*index)
-                .is_none_or(|other| user_records(change) != user_records(other))
+                .is_none_or(|theirs| user_records(change) != user_records(theirs))
         };
         Some(self.0.iter().enumerate().find(is_missing)?.1)
     }
 }
 
-/// Without the mirror's own keys, and in the order of the keys.
+/// Returns the records of a change in key order, without the mirror's own keys.
 fn user_records(change: &Change) -> BTreeMap<&[u8], &Record> {
     let records = change
         .events
@@ -137,7 +142,8 @@ fn check_hand_overs(world: &World, site: usize) -> Checked {
         let is_hand_over = topology_in(before).is_some_and(|record| {
             record.home == REGIONS[site] && matches!(record.phase, Phase::HandedOver { .. })
         });
-        // etcd cannot reject a write that the network has delayed, and expires the direct lease of a `Rollback`.
+        // Two kinds of write are excused. etcd cannot reject a write that the network has delayed, and etcd itself expires the
+        // lease that a `Rollback` grants directly.
         let is_unavoidable = world.etcd[site].delayed.lock().contains(&after.revision)
             || after
                 .events
@@ -218,9 +224,11 @@ pub(super) fn check_end(world: &World) -> Checked {
         } else if !is_lost && (revision > history.last() || state != seen.state.as_ref()) {
             return Err(format!("lost without a move: {}", describe(world, seen)));
         }
-        calls.extend((seen.kind != Kind::Replicated).then_some(seen));
+        if seen.kind != Kind::Replicated {
+            calls.push(seen);
+        }
     }
-    // A local read shows the state of its prefix until the next change of that in its epoch.
+    // A local read shows a state of its prefix that is valid until the prefix next changes in the same epoch.
     let of_prefix = versions
         .iter()
         .filter(|(key, _)| key.starts_with(LOCAL_PREFIX.as_bytes()));

@@ -1,4 +1,6 @@
-//! Leases end on time and keys stay unchanged, whatever happens to the home.
+//! Simulated scenarios for clients' etcd leases, which the home's hub expires in place of etcd.
+//!
+//! Whatever happens to the home, a lease must never end early, must end soon after its TTL, and its keys must stay unchanged.
 
 use std::{
     cell::Cell,
@@ -205,9 +207,10 @@ fn new_home_applies_an_override_and_then_removes_it() {
         };
         sleep(ms(8_000)).await;
         assert!(has_override().await);
-        // Clients ask before the new home has found the override.
+        // Clients ask for the TTL before the new home has found the override, the lease that stores the correct TTL.
         let slow = world.etcd[EU].intercept(|call| {
-            (call.method == Method::LeaseLeases).then_some(Interference::Delay(ms(1_000)))
+            let is_listing = call.method == Method::LeaseLeases;
+            is_listing.then_some(Interference::Delay(ms(1_000)))
         });
         world.switch_over(US, EU).await?;
         let home = world.hub(EU).site().unwrap().home_client();
@@ -221,7 +224,7 @@ fn new_home_applies_an_override_and_then_removes_it() {
         drop(slow);
         let moved = Instant::now();
         expires(world, "reused", moved + ms(19_000), moved + ms(22_000)).await?;
-        // A slow list delays the next one.
+        // A slow listing of the leases delays the next listing.
         sleep(ms(15_000)).await;
         assert!(!has_override().await);
         Ok(())
@@ -331,7 +334,8 @@ fn switchover_does_not_happen_unless_the_target_stores_every_lease() {
         let reject_grants = || {
             world.etcd[EU].intercept(|call| {
                 let timeout = Interference::Respond(Err(EtcdError::TIMEOUT.into()));
-                (call.method == Method::LeaseGrant).then_some(timeout)
+                let is_grant = call.method == Method::LeaseGrant;
+                is_grant.then_some(timeout)
             })
         };
         let rejecting = reject_grants();
@@ -345,7 +349,8 @@ fn switchover_does_not_happen_unless_the_target_stores_every_lease() {
         // This grant is still in flight when the pause begins.
         let rejecting = reject_grants();
         let slow = world.etcd[US].intercept(|call| {
-            (call.method == Method::LeaseGrant).then_some(Interference::Delay(ms(2_000)))
+            let is_grant = call.method == Method::LeaseGrant;
+            is_grant.then_some(Interference::Delay(ms(2_000)))
         });
         let (granted, moved) = tokio::join!(
             cluster.lease_grant(LeaseId::new(2), 900),
@@ -414,7 +419,7 @@ fn storm_of_expiries_does_not_delay_another_clients_lease() {
             .attach("leader", LeaseId::new(STORM + 1))
             .await
             .unwrap();
-        // The storm then takes several seconds.
+        // With a slow etcd, revoking all those leases takes several seconds.
         let _slow = world.etcd[US].slow_down(ms(100));
         expires(world, "leader", granted + TTL, granted + TTL + ms(1_000)).await?;
         let (_, left) = world.etcd[US].direct().unwrap().leases().await.unwrap();
@@ -436,7 +441,7 @@ fn renewal_fails_if_its_lease_was_revoked_while_its_response_waited() {
         for lease in leases {
             cluster.lease_grant(lease, 10).await.unwrap();
         }
-        // etcd renews both. The second response waits behind the first, which waits for the slower revocation.
+        // etcd renews both leases. The second response waits behind the first response, which waits for the slower revocation.
         *world.etcd[US].works_ahead.lock() = true;
         let delays = Arc::new(Mutex::new(BTreeMap::from([(1, ms(600)), (2, ms(300))])));
         let unused = delays.clone();
@@ -449,7 +454,10 @@ fn renewal_fails_if_its_lease_was_revoked_while_its_response_waited() {
             .until("both are being revoked", || unused.lock().is_empty())
             .await?;
         let renewals = cluster.lease_keep_alive(&leases).await.unwrap();
-        assert!(renewals.iter().all(|it| it.ttl == 0), "{renewals:?}");
+        assert!(
+            renewals.iter().all(|renewal| renewal.ttl == 0),
+            "{renewals:?}"
+        );
 
         // A new lease may have the same id.
         sleep(ms(1_000)).await;

@@ -1,4 +1,7 @@
-//! A region keeps working when its way to the log or to the home is slow or broken.
+//! Simulated scenarios in which a region's connection to the home is slow or broken.
+//!
+//! The region must keep working: over TCP if UDP is blocked, through another site or a witness if there is no direct path, and
+//! without a new snapshot if it only lags.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -257,7 +260,7 @@ pub(super) async fn drop_flows_after_their_start(world: &World) -> Checked {
         world.until("eu uses TCP", uses_tcp).await?;
         world.settle().await?;
         drop(firewall);
-        // The pause, and the time in which the losses are forgotten.
+        // Wait until the link tries UDP again, and no longer counts the earlier losses.
         sleep(ms(125_000)).await;
         let uses_udp = || uses(world, Transport::Udp);
         world.until("eu uses UDP", uses_udp).await?;
@@ -265,7 +268,7 @@ pub(super) async fn drop_flows_after_their_start(world: &World) -> Checked {
     Ok(())
 }
 
-/// Fails if the site that hands the home back receives what was written while it was the home.
+/// Moves the home away and back. Fails if the site that hands the home back is sent the revisions that it wrote as the home.
 pub(super) async fn switch_over_and_back(world: &World) -> Checked {
     let received = || world.hub(EU).site().unwrap().node().status().raw_bytes;
     world.switch_over(US, EU).await?;
@@ -332,7 +335,7 @@ fn node_that_lags_during_a_move_needs_no_snapshot_after_a_compaction() {
     #[derive(Clone, Copy, Debug)]
     enum Move {
         Switchover,
-        /// To a process that has started as the home.
+        /// A switchover back to the process that was the home at the start.
         SwitchBack,
         Failover,
         Sibling,

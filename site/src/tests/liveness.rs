@@ -1,4 +1,7 @@
-//! Requires progress while faults last: what an installation survives without an operator (decision 0034).
+//! Simulated runs that require writes to succeed while faults last, without an operator (decision 0034).
+//!
+//! The other runs check only that nothing is lost, and that the installation recovers after its faults end. Here the faults stay.
+//! Each run keeps one of the sets of machines that must be enough ([`Survivors`]), and takes everything else away.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,7 +37,8 @@ pub(super) const THREE_MACHINES: Setup = Setup {
 /// Three rounds of a leader election in etcd.
 pub(super) const ELECTION_MAX: Duration = Duration::from_secs(6);
 
-/// What an installation still has. It also has a standby for the home if writes wait for one.
+/// A set of machines with which an installation must keep accepting writes. If writes wait for a standby, the set also includes a
+/// standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survivors {
     /// A majority of the home's machines, and the arbiter.
@@ -110,7 +114,11 @@ fn check_lasting_faults(store: Store) {
             let arbiter_lives = ms(random.u64(..8_000));
             let lose_arbiter = async {
                 sleep(arbiter_lives).await;
-                (survivors == Survivors::AllSites).then(|| world.arbiter.crash())
+                if survivors == Survivors::AllSites {
+                    Some(world.arbiter.crash())
+                } else {
+                    None
+                }
             };
             let storm = faults::storm(world, &mut random, fault_without_data_loss, 0.7);
             let (lasting, _no_arbiter) = tokio::join!(storm, lose_arbiter);
@@ -179,7 +187,7 @@ fn random_setup(random: &mut Rng) -> Setup {
     }
 }
 
-/// A site that has lost data counts as a lost site, and may need an operator.
+/// Returns a random fault that loses no data. A site that has lost data counts as a lost site, and may need an operator.
 fn fault_without_data_loss(random: &mut Rng) -> Fault {
     loop {
         match Fault::random(random) {
@@ -300,14 +308,14 @@ async fn heal_only(survivors: Survivors, world: &World, mut lasting: Vec<Lasting
             "the home is {}, and these faults last: {kept:?}",
             REGIONS[home]
         );
-        // A move may have been under way. The new home's needs then decide.
+        // A move may have been in progress. What the new home needs then decides which faults must end.
         let moves = async {
             while newest_home(world).await == home {
                 sleep(ms(500)).await;
             }
         };
         let writes = async {
-            // A lease from before could hide that none is renewed.
+            // Wait for a lease period, because an earlier lease could hide that the home no longer renews it.
             sleep(world.setup.home_lease).await;
             let serves = || world.hub(home).site().is_some_and(|site| site.is_home());
             world.until("the home serves", serves).await?;
@@ -346,7 +354,7 @@ fn is_unharmed_hub(node: &Node, site: usize, lasting: &[Lasting]) -> bool {
     node.is_hub && node.region == site && !lasting.iter().any(is_harmed)
 }
 
-/// The home of the highest epoch that a site has stored, or that a working arbiter has.
+/// Returns the home of the highest epoch that a site has stored, or that a working arbiter has recorded.
 async fn newest_home(world: &World) -> usize {
     let records = (0..world.setup.sites)
         .filter_map(|site| History::of(world, site).records().next_back())

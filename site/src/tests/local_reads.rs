@@ -1,4 +1,7 @@
-//! Reads and synchronous writes that save a round trip.
+//! Simulated scenarios for two optimizations that each save a round trip to the home.
+//!
+//! - With *local reads*, gateways serve linearizable reads of a prefix themselves, and writes to that prefix wait instead.
+//! - In synchronous mode, the region of the standby in sync confirms its own clients' writes as soon as it has stored them.
 
 use std::time::Duration;
 
@@ -26,7 +29,7 @@ fn cut_off_readers(world: &World) -> Heal {
     (world.network).cut(|from, to| (region_of(from) == SA) != (region_of(to) == SA))
 }
 
-/// Runs `script` while clients in three regions read the prefix, once they do that locally.
+/// Enables local reads, and runs `script` while clients in three regions keep reading the prefix.
 async fn while_reading(
     world: &World,
     wait_ms: u32,
@@ -58,7 +61,7 @@ async fn while_reading(
     }
 }
 
-/// The faults that reveal a shortcut in local reads.
+/// Injects the faults that reveal `bug`, an unsafe shortcut in local reads.
 pub(super) async fn provoke(bug: Bug, world: &World) -> Checked {
     let client = world.client(world.gateway(US));
     let wait_ms = match bug {
@@ -187,7 +190,7 @@ fn region_of_the_standby_in_sync_needs_one_round_trip_for_a_write() {
         ..FAR
     };
     scenario(setup, async |world| {
-        // The gateway of this region is a member of its hub.
+        // After this move, the standby's region is `US`. It has a gateway, which gets the log through the region's hub.
         world.switch_over(US, EU).await?;
         world.settle().await?;
         sleep(ms(2_000)).await;

@@ -1,4 +1,6 @@
-//! The lockout of direct clients: when sites apply it, and that it keeps those clients out of a real etcd.
+//! Tests the lockout, which takes write access away from clients that use a site's etcd directly while that site is not the home.
+//!
+//! The simulated scenarios check when sites apply it. The last test checks that it keeps those clients out of a real etcd.
 
 use std::sync::Arc;
 
@@ -23,7 +25,7 @@ use super::{
 };
 use crate::{DIRECT_ROLE, Stage, serve::lockout::Lockout};
 
-/// [`DIRECT_ROLE`] in one cluster.
+/// The state of [`DIRECT_ROLE`], the role of those clients, in one simulated cluster.
 #[derive(Default)]
 struct Role {
     may_write: bool,
@@ -57,7 +59,7 @@ impl Role {
     }
 }
 
-/// Runs `script` on two sites with lockout, and checks that never both accept direct writes.
+/// Runs `script` on two sites with lockout, and checks that they never both accept direct writes.
 fn with_lockout(script: impl AsyncFnOnce(&World, &[Arc<Mutex<Role>>; 2]) -> Checked) {
     let run = simulate(SMALL, 1, async |world| {
         *world.configure.lock() = Some(Box::new(|config| config.lockout = true));
@@ -106,7 +108,9 @@ fn rollback_unlocks_direct_clients_even_after_a_crash() {
                     .until("us is locked", || writable(roles) == [false, false])
                     .await
                     .unwrap();
-                crashes.then(|| drop(world.hub(US).crash()));
+                if crashes {
+                    drop(world.hub(US).crash());
+                }
             };
             assert!(
                 tokio::join!(
@@ -131,9 +135,10 @@ fn rollback_unlocks_direct_clients_even_after_a_crash() {
 fn switchover_needs_authentication_at_both_sites() {
     with_lockout(async |world, _| {
         let has_auth = |site: usize, has_auth| *world.etcd[site].has_auth.lock() = has_auth;
-        // After the checks have passed.
+        // Disable authentication after the switchover's checks have passed.
         let slow = world.etcd[US].intercept(|call| {
-            (call.method == Method::KvTxn).then_some(Interference::Delay(ms(100)))
+            let is_txn = call.method == Method::KvTxn;
+            is_txn.then_some(Interference::Delay(ms(100)))
         });
         let disables = async {
             world

@@ -1,4 +1,7 @@
-//! Switchovers, failovers and restarts that a seed is unlikely to produce, or whose result needs a closer look.
+//! Scripted simulations of switchovers (planned moves of the home), failovers (unplanned moves) and restarts.
+//!
+//! They cover the cases that the random faults are unlikely to produce, or whose result needs closer checks than the invariants
+//! that apply to every run.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -68,7 +71,8 @@ pub(super) async fn never_serves(
     }
 }
 
-/// The home loses a write, and has later revisions when its hub reaches it again. The hub is slow to serve them.
+/// Makes the home's etcd lose a write, and create later revisions before its hub reaches it again. Also delays the hub before it
+/// serves them.
 pub(super) async fn restore_home_past_its_copies(world: &World) -> Checked {
     let etcd = &world.etcd[US];
     let disk = etcd.disk.lock().clone();
@@ -187,7 +191,8 @@ fn target_that_restarts_during_a_switchover_has_every_lease_without_the_former_h
         cluster.lease_grant(lease, 900).await.unwrap();
         let down = hand_over_to_a_crashed_site(world).await?;
         let _no_list = world.etcd[US].intercept(|call| {
-            (call.method == Method::LeaseLeases).then_some(Interference::Delay(ms(60_000)))
+            let is_listing = call.method == Method::LeaseLeases;
+            is_listing.then_some(Interference::Delay(ms(60_000)))
         });
         drop(down);
         let leads = |status: crate::SiteStatus| status.stage == Stage::Leading;
@@ -209,7 +214,8 @@ fn clients_can_free_space_although_the_home_cannot_store_a_rollback() {
             let _full = world.etcd[US].intercept(|call| {
                 let is_record = call.message.windows(KEY.len()).any(|word| word == KEY);
                 let no_space = Interference::Respond(Err(EtcdError::NO_SPACE.into()));
-                (is_record && is_write(call)).then_some(no_space)
+                let writes_record = is_record && is_write(call);
+                writes_record.then_some(no_space)
             });
             world.client(world.gateway(SA)).put("small").await.unwrap();
             assert_ne!(world.status(US).unwrap().stage, Stage::Leading);
@@ -230,7 +236,8 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
         },
         async |world| {
             let client = world.client(world.gateway(SA));
-            // The fence, the hand-over, and the first record of the next epoch: each before and after it is stored.
+            // A switchover writes three records: the fence, the hand-over and the first record of the next epoch. Crash before and
+            // after each of them is stored.
             for (step, is_target) in (0..6).flat_map(|step| [(step, false), (step, true)]) {
                 let from = world.home().unwrap();
                 let to = 1 - from;
@@ -245,7 +252,10 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
                                 call.message.windows(10).any(|word| word == b"succession");
                             let process = meridian_runtime::simulation::Process::current()?;
 
-                            is_record.then(|| sent.send(process.ip)).and(None)
+                            if is_record {
+                                let _ = sent.send(process.ip);
+                            }
+                            None
                         }))
                     })
                     .collect();
@@ -272,7 +282,8 @@ fn crash_at_any_step_of_a_switchover_loses_nothing_and_needs_no_operator() {
                 );
                 let crashed = tokio::time::Instant::now();
                 world.settle().await?;
-                // An election and a lease, but not the 10 s after which a link to the crashed hub times out.
+                // The recovery may take an election and a lease period, but not the 10 s after which a link to the crashed hub
+                // times out.
                 assert!(
                     crashed.elapsed() < ms(8_000),
                     "step {step}: {:?}",
@@ -341,7 +352,11 @@ fn deleted_record_is_rewritten_whether_or_not_the_hub_is_running() {
     scenario(SMALL, async |world| {
         for restarts in [false, true] {
             let before = History::of(world, US).records().next_back().unwrap();
-            let down = restarts.then(|| world.hub(US).crash());
+            let down = if restarts {
+                Some(world.hub(US).crash())
+            } else {
+                None
+            };
             write_directly(world, US, WriteOp::Delete { key: KEY.into() }).await;
             drop(down);
             world
@@ -442,7 +457,7 @@ fn asynchronous_home_restarts_without_its_standby_even_if_single_writes_would_wa
     );
 }
 
-/// Each lost key of `site`, with its old and new value and whether the home has overwritten it.
+/// Returns each key that `site` has lost in a failover, with its old and new value and whether the home has overwritten it.
 async fn lost_keys(world: &World, site: usize) -> Vec<String> {
     world
         .until_site(site, "has diverged", |status| status.divergence.is_some())
@@ -533,7 +548,8 @@ fn former_home_lists_its_lost_writes_and_never_serves_again() {
     });
 }
 
-/// Without an arbiter both sites lead until they meet. The one that had more of the former home's writes stays.
+/// Without an arbiter, both sites lead until they reach each other. The site that had more of the former home's writes stays the
+/// home.
 #[test]
 fn one_of_two_concurrent_failovers_wins() {
     scenario(Setup { sites: 3, ..SMALL }, async |world| {
@@ -664,7 +680,7 @@ fn standby_behind_the_compaction_can_take_over() {
             .compact(last, true)
             .await
             .unwrap();
-        // The hub's log would still have the revisions.
+        // Restart the hub, because its log would still have the compacted revisions.
         drop((world.hub(US).crash(), down));
         world
             .until_site(EU, "is too far behind", |status| {
@@ -709,7 +725,7 @@ fn mirror_does_not_continue_after_an_unreleased_revision_that_the_home_has_lost(
             drop(down);
             sleep(ms(1_200)).await;
             drop(stalled);
-            // More revisions than a position has checksums.
+            // Write more revisions than a standby's position has checksums for.
             for _ in 0..10 {
                 world.resumes(|node| node.region == US).await?;
             }
@@ -1035,7 +1051,7 @@ fn switchover_keeps_the_compacted_revision() {
                 compacted.map(|_| revision)
             };
             let mut compacted = compact_newest().await.unwrap();
-            // Some of these come after the preparation, and before the pause.
+            // Some of these compactions come after the switchover's preparation, and before its pause.
             let is_done = Cell::new(false);
             let compacting = async {
                 while !is_done.get() && world.home() == Some(from) {
@@ -1043,7 +1059,7 @@ fn switchover_keeps_the_compacted_revision() {
                     let revision = History::of(world, from).last().previous();
                     if world
                         .status(from)
-                        .is_some_and(|it| it.stage == Stage::Leading)
+                        .is_some_and(|status| status.stage == Stage::Leading)
                         && old_home.compact(revision, false).await.is_ok()
                     {
                         compacted = revision;

@@ -1,6 +1,6 @@
 //! The delays and faults of the simulated network.
 //!
-//! An address is `10.REGION.0.MACHINE`.
+//! An address is `10.REGION.0.MACHINE`. A fault is a rule that applies for as long as the test holds the [`Heal`] that it returns.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -52,7 +52,7 @@ impl<T: ?Sized + Send + Sync + 'static> Rules<T> {
     pub(super) fn add(&self, rule: Arc<T>) -> Heal {
         let rules = self.0.clone();
         rules.lock().push(rule.clone());
-        Heal::by(move || rules.lock().retain(|other| !Arc::ptr_eq(other, &rule)))
+        Heal::by(move || rules.lock().retain(|added| !Arc::ptr_eq(added, &rule)))
     }
 
     /// Returns the first result of any rule.
@@ -62,10 +62,10 @@ impl<T: ?Sized + Send + Sync + 'static> Rules<T> {
 }
 
 pub(super) struct Network {
-    /// Between regions.
+    /// The round trip between two regions.
     round_trip: Duration,
     cuts: Rules<dyn Fn(SocketAddr, SocketAddr) -> bool + Send + Sync>,
-    /// The share of packets between regions that is lost, and the most that the others are delayed.
+    /// The fraction of packets between regions that is lost, and the longest extra delay of the other packets.
     noise: Rules<(f64, Duration)>,
 }
 
@@ -102,7 +102,9 @@ impl Network {
     }
 
     pub(super) fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        self.cuts.find(|cut| cut(from, to).then_some(())).is_some()
+        self.cuts
+            .find(|cut| if cut(from, to) { Some(()) } else { None })
+            .is_some()
     }
 
     pub(super) fn latency(&self, from: SocketAddr, to: SocketAddr) -> Duration {
@@ -121,6 +123,9 @@ impl Network {
             .find(|noise| is_wan.then_some(*noise))
             .unwrap_or_default();
         let is_lost = self.is_cut(from, to) || fastrand::f64() < loss;
-        (!is_lost).then(|| self.latency(from, to) + delay.mul_f64(fastrand::f64()))
+        if is_lost {
+            return None;
+        }
+        Some(self.latency(from, to) + delay.mul_f64(fastrand::f64()))
     }
 }

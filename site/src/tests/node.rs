@@ -1,4 +1,6 @@
-//! A machine that runs a hub or a gateway, connected as the binary connects them.
+//! A simulated machine that runs a hub or a gateway, with its components connected as the binary connects them.
+//!
+//! A test can crash, freeze or stop the machine's process. Its state directory and its certificates survive a restart.
 
 use std::{
     fs,
@@ -36,7 +38,8 @@ impl Installer {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self {
-            // Virtual time stands still during each sync of a state file, which takes much longer on a disk.
+            // Use a directory in memory. Virtual time stands still during each sync of a state file, and on a disk those syncs
+            // would make a run slow.
             dir: tempfile::tempdir_in("/dev/shm")
                 .or_else(|_| tempfile::tempdir())
                 .unwrap(),
@@ -107,7 +110,7 @@ pub(super) struct Node {
     freezes: Rules<()>,
 }
 
-/// One run of a node's process.
+/// The node's process, from one start to its end.
 struct Running {
     process: Arc<Process>,
     tasks: TaskGroup,
@@ -186,12 +189,12 @@ impl Node {
         self.update_during(self.freezes.add(Arc::new(())))
     }
 
-    /// Shuts the process down in order. Its site stays the home.
+    /// Shuts the process down cleanly, without moving the home away from its site.
     pub(super) async fn stop(self: &Arc<Self>) -> Heal {
         self.shut_down(false).await
     }
 
-    /// Shuts the process down as a signal does in an installation.
+    /// Shuts the process down as a signal does in an installation: the hub first hands its roles over.
     pub(super) async fn hand_over(self: &Arc<Self>) -> Heal {
         self.shut_down(true).await
     }
@@ -278,7 +281,9 @@ impl Node {
                 .unwrap();
             let world = self.environment.clone();
             site.probe_hosts_with(Box::new(move |address| {
-                let exists = world.upgrade().is_some_and(|it| it.has_process(&address));
+                let exists = world
+                    .upgrade()
+                    .is_some_and(|world| world.has_process(&address));
                 Box::pin(std::future::ready(exists))
             }));
             Upstream::from_site(running.site.get_or_init(|| site).clone())
@@ -287,7 +292,7 @@ impl Node {
         };
         let config = EngineConfig {
             trust: upstream.trust(),
-            // Saves time. Reads send their own probes.
+            // Rare background probes make the run faster. Reads send their own probes anyway.
             probe_interval: ms(500),
             ..EngineConfig::new(&self.name.name, &self.name.region)
         };

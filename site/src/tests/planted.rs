@@ -1,4 +1,8 @@
-//! Bugs that a test can switch on in the real code, and for each the faults with which the invariants find it.
+//! Deliberate bugs that prove that the simulation's checks work.
+//!
+//! The `planted!` macro puts each [`Bug`] into the real code, where a test can switch it on. For each bug, this file has a scenario
+//! with the faults that expose it. The scenario runs twice: without the bug it must pass, and with the bug it must fail with the
+//! expected violation.
 
 use std::{cell::Cell, str::FromStr, sync::Arc};
 
@@ -126,7 +130,7 @@ impl Bug {
         let seed = super::setting("SEED").unwrap_or(1);
         let (setup, _) = self.setup();
         let mut setups = vec![setup];
-        // That scenario begins with the cluster and ends with the bucket.
+        // `ChangesArbiterWithoutClosing` needs no second run, because it begins with the cluster and ends with the bucket.
         if setup.has_arbiter && !setup.has_bucket && self != Self::ChangesArbiterWithoutClosing {
             setups.push(setup.with_bucket());
         }
@@ -162,7 +166,7 @@ impl Bug {
         }
     }
 
-    /// The installation, and a part of the violation.
+    /// Returns the installation for this bug's scenario, and a part of the expected error message.
     fn setup(self) -> (Setup, &'static str) {
         let two_hubs = Setup {
             hubs: 2,
@@ -380,7 +384,11 @@ impl Bug {
                 for (etcd_ms, crashes_hub) in
                     [(lease_ms + 2_000, false), (0, true), (lease_ms, true)]
                 {
-                    let hub = crashes_hub.then(|| world.hub(US).crash());
+                    let hub = if crashes_hub {
+                        Some(world.hub(US).crash())
+                    } else {
+                        None
+                    };
                     let etcd = world.etcd[US].stall();
                     sleep(ms(etcd_ms)).await;
                     drop(etcd);

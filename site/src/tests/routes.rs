@@ -1,4 +1,7 @@
-//! Which machines there are for the routers, and the load balancers and the witness between them.
+//! The routes between simulated machines: each machine's TCP port and list of peers, and the load balancers and the witness.
+//!
+//! With these, a test can connect the regions only through one load balancer per site. The witness, a machine without a site, then
+//! also passes connections on.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -45,7 +48,7 @@ pub(super) fn passes_firewall(from: SocketAddr, to: SocketAddr) -> bool {
 }
 
 impl World {
-    /// Starts a load balancer for each site, and a witness behind another one.
+    /// Starts a load balancer for each site, and a witness behind a load balancer of its own.
     pub(super) fn start_balancers(&self) {
         let port = |ip| SocketAddr::new(ip, HUB_PORT);
         for site in 0..self.setup.sites {
@@ -95,8 +98,11 @@ impl World {
             host: ip.to_string(),
             placeholder: None,
             port: HUB_PORT,
-            site_address: (has_balancers && kind != PeerKind::Gateway)
-                .then(|| balancer(region).to_string()),
+            site_address: if has_balancers && kind != PeerKind::Gateway {
+                Some(balancer(region).to_string())
+            } else {
+                None
+            },
             is_active: true,
         };
         let mut peers = Vec::new();

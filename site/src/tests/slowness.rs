@@ -1,4 +1,7 @@
-//! Far regions, slow disks and bursts of work, none of which is an outage.
+//! Simulated scenarios with distant regions, slow disks and bursts of work.
+//!
+//! None of these is an outage, so the home must stay *protected*: a standby must remain able to take over automatically without a
+//! loss. Work may move away from a slow machine, but not back and forth.
 
 use std::{
     sync::{
@@ -39,7 +42,7 @@ const AUTOMATIC: Setup = Setup {
     ..SMALL
 };
 
-/// Returns the standby that would take over without a loss, if the reports of the home and of that standby promise this.
+/// Returns the standby that would take over without a loss, if both the home's status and that standby's status say so.
 fn protector(world: &World) -> Option<usize> {
     let home = world.status(world.home()?)?.failover;
     let region = home.in_sync.as_deref()?;
@@ -92,12 +95,13 @@ async fn expect_failover(world: &World) -> Checked {
     }
 }
 
-/// Makes the arbiter as slow as a far follower, which asks its leader and sometimes has to wait for an earlier read.
+/// Makes the arbiter as slow as a distant etcd follower, which asks its leader and sometimes has to wait for an earlier read.
 fn use_far_follower(world: &World) -> Heal {
     let round_trip = world.setup.round_trip;
     world.arbiter.intercept(move |call| {
         let delay = round_trip.mul_f64(1.0 + fastrand::f64() * 1.5);
-        (call.method != Method::MaintenanceStatus).then_some(Interference::Delay(delay))
+        let needs_leader = call.method != Method::MaintenanceStatus;
+        needs_leader.then_some(Interference::Delay(delay))
     })
 }
 
@@ -123,7 +127,7 @@ fn far_regions_keep_their_standby_and_fail_over() {
     }
 }
 
-/// Writes keys whose deletion is a revision of 8 MB. Returns the request for that.
+/// Writes keys whose deletion is a revision of 8 MB. Returns the request that deletes them.
 async fn prepare_large_delete(client: &Cluster) -> DeleteRangeRequest {
     for number in 0..16 {
         let put = PutRequest {
@@ -144,7 +148,13 @@ fn client(world: &World) -> Cluster {
 }
 
 fn delay_writes(world: &World, site: usize, delay: Duration) -> Heal {
-    world.etcd[site].intercept(move |call| is_write(call).then_some(Interference::Delay(delay)))
+    world.etcd[site].intercept(move |call| {
+        if is_write(call) {
+            Some(Interference::Delay(delay))
+        } else {
+            None
+        }
+    })
 }
 
 #[test]
@@ -183,7 +193,7 @@ fn standby_that_fails_during_a_large_revision_is_dropped() {
 fn logins_that_are_repeated_after_a_move_take_turns_and_fail_no_write() {
     const LOGIN_TIME: Duration = ms(100);
     let at_once = (std::thread::available_parallelism().unwrap().get() / 2).max(1);
-    // The last of them waits for much longer than a hub's permission to send a write lasts.
+    // With this many users, the last login waits for much longer than a hub's permission to send a write lasts.
     let users = at_once * 150;
     scenario(AUTOMATIC, async |world| {
         world.switch_over(US, EU).await?;
@@ -191,14 +201,18 @@ fn logins_that_are_repeated_after_a_move_take_turns_and_fail_no_write() {
         let arrivals = Arc::new(Mutex::new(Vec::new()));
         let noted = arrivals.clone();
         let _logins = world.etcd[EU].intercept(move |call| {
-            (call.method == Method::AuthAuthenticate).then(|| {
-                noted.lock().push(Instant::now());
-                let response = AuthenticateResponse {
-                    token: "new".into(),
-                    ..AuthenticateResponse::default()
-                };
-                Interference::RespondAfter(LOGIN_TIME, response.encode_to_vec().into())
-            })
+            if call.method != Method::AuthAuthenticate {
+                return None;
+            }
+            noted.lock().push(Instant::now());
+            let response = AuthenticateResponse {
+                token: "new".into(),
+                ..AuthenticateResponse::default()
+            };
+            Some(Interference::RespondAfter(
+                LOGIN_TIME,
+                response.encode_to_vec().into(),
+            ))
         });
         let site = world.hub(EU).site().unwrap();
         let writes = (0..users).map(async |number| {
@@ -215,13 +229,16 @@ fn logins_that_are_repeated_after_a_move_take_turns_and_fail_no_write() {
             };
             let mut call = Call::encode(Method::KvPut, &put);
             call.metadata.insert("token", token.parse().unwrap());
-            site.home().unary(call).await.map_err(|it| it.to_string())
+            site.home()
+                .unary(call)
+                .await
+                .map_err(|error| error.to_string())
         });
         let writing = async {
             join_all(writes)
                 .await
                 .into_iter()
-                .try_for_each(|it| it.map(drop))
+                .try_for_each(|result| result.map(drop))
         };
         stays_protected(world, writing).await?;
         let arrivals = arrivals.lock();
@@ -249,7 +266,7 @@ impl Disk {
     }
 }
 
-/// Fails if the home is not `site` in this epoch after several minutes.
+/// Waits for several minutes, and fails unless `site` is then the home in `epoch`.
 async fn expect_home(world: &World, site: usize, epoch: u64) -> Checked {
     sleep(ms(120_000)).await;
     let found = (world.home(), world.status(site).map(|status| status.epoch));
@@ -292,8 +309,8 @@ fn slow_standby_and_slow_hub_are_replaced_by_healthy_ones() {
         for hub in world.hubs_of(standby).take(2) {
             Disk::of(hub).set_slow(true);
         }
-        let other = EU + AP - standby;
-        let is_replaced = || protector(world) == Some(other);
+        let other_standby = EU + AP - standby;
+        let is_replaced = || protector(world) == Some(other_standby);
         world
             .until("the other standby is in sync", is_replaced)
             .await?;

@@ -1,4 +1,7 @@
-//! A managed etcd that has reached its quota.
+//! Simulated scenarios in which a managed etcd reaches its quota.
+//!
+//! The hub enforces that quota, so that etcd itself can still store a move of the home. Clients must see etcd's usual NOSPACE error
+//! and alarm, and must still be able to read and delete.
 
 use std::sync::{
     Arc,
@@ -38,8 +41,8 @@ impl Size {
                     leader: 1,
                     ..StatusResponse::default()
                 };
-                (call.method == Method::MaintenanceStatus)
-                    .then(|| Interference::Respond(Ok(status.encode_to_vec().into())))
+                let is_status = call.method == Method::MaintenanceStatus;
+                is_status.then(|| Interference::Respond(Ok(status.encode_to_vec().into())))
             })
         });
         Self {
@@ -48,7 +51,7 @@ impl Size {
         }
     }
 
-    /// Sets it to a percentage of the quota, and waits until all sites have measured that.
+    /// Sets the size to a percentage of the quota, and waits until all sites have measured it.
     async fn set(&self, world: &World, percent: u64) -> Checked {
         let bytes = QUOTA * percent / 100;
         self.bytes.store(bytes.cast_signed(), Relaxed);

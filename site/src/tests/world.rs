@@ -1,4 +1,7 @@
-//! A whole installation: sites, gateways, an arbiter, clients and an operator.
+//! [`World`]: a whole simulated installation, with sites, gateways, an arbiter, clients and an operator.
+//!
+//! A [`Setup`] chooses its size and its mode. Scenarios use the world to inject faults, run an operator's commands, and wait until
+//! the installation has *settled*: one site is the home, all others follow it, and every node serves its clients.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +35,7 @@ use crate::{
     SiteConfig, SiteStatus, Stage, Timeouts,
 };
 
-/// The first three can be sites. The fourth has only a gateway.
+/// The regions. The first three can be sites, the fourth has only a gateway, and the last has the arbiter.
 pub(super) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "arbiter"];
 pub(super) const US: usize = 0;
 pub(super) const EU: usize = 1;
@@ -40,7 +43,7 @@ pub(super) const AP: usize = 2;
 pub(super) const SA: usize = 3;
 pub(super) const ARBITER: usize = 4;
 
-/// Longer than any recovery that needs no operator.
+/// How long a test waits for a condition. Longer than any recovery that needs no operator.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The space quota of each site, in bytes.
@@ -60,11 +63,11 @@ pub(super) enum Mode {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     pub(super) sites: usize,
-    /// Per site.
+    /// The number of hubs per site.
     pub(super) hubs: u8,
     pub(super) mode: Mode,
     pub(super) has_arbiter: bool,
-    /// Whether that arbiter is a bucket.
+    /// Whether the arbiter is a bucket.
     pub(super) has_bucket: bool,
     /// Whether only TCP to one load balancer per site passes between the regions. A witness then carries links too.
     pub(super) has_balancers: bool,
@@ -96,9 +99,9 @@ type Configure = Box<dyn Fn(&mut SiteConfig) + Send + Sync>;
 pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) network: Arc<Network>,
-    /// By site.
+    /// The etcd cluster of each site.
     pub(super) etcd: Vec<Arc<Etcd>>,
-    /// It also has the objects of the `bucket`.
+    /// The arbiter's etcd cluster. It also stores the objects of the simulated bucket.
     pub(super) arbiter: Arc<Etcd>,
     pub(super) bucket: Arc<Mutex<bucket::Server>>,
     pub(super) nodes: Vec<Arc<Node>>,
@@ -113,15 +116,17 @@ pub(super) struct World {
 }
 
 impl World {
-    /// The nodes start when the caller next waits.
+    /// Creates the installation. Its nodes start when the caller next waits.
     pub(super) fn start(setup: Setup) -> Arc<Self> {
         let network = Network::new(setup.round_trip);
         let installer = Installer::new();
         let routes = network.clone();
         meridian_link::simulation::install(Box::new(move |from, to| {
-            routes
-                .route(from, to)
-                .filter(|_| !setup.has_balancers || passes_firewall(from, to))
+            let delay = routes.route(from, to)?;
+            if setup.has_balancers && !passes_firewall(from, to) {
+                return None;
+            }
+            Some(delay)
         }));
         let etcd =
             |region: usize| Etcd::start(format!("{}-etcd", REGIONS[region]), region, &network);
@@ -159,7 +164,7 @@ impl World {
             .filter(move |node| node.is_hub && node.region == site)
     }
 
-    /// The elected hub of `site`, or else its first.
+    /// Returns the elected hub of `site`, or else its first hub.
     pub(super) fn hub(&self, site: usize) -> &Arc<Node> {
         let rank = |hub: &&Arc<Node>| {
             hub.driver()
@@ -214,7 +219,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether `site` reports that it follows the home's epoch, and has nothing to complain about.
+    /// Whether `site` reports that it follows the home's epoch, and reports no problem.
     fn follows(&self, site: usize, epoch: Epoch) -> bool {
         self.status(site).is_some_and(|status| {
             status.stage == Stage::Following
@@ -248,8 +253,8 @@ impl World {
         self.resumes(|_| true).await
     }
 
-    /// Waits until every mirror has the home's current revision. Only its next write shows a mirror that a delayed
-    /// request has changed its standby.
+    /// Waits until every mirror has the home's current revision. A mirror notices only at its next write that a delayed request has
+    /// changed its standby.
     pub(super) async fn until_mirrored(&self) -> Checked {
         let home = self.home().ok_or("no site is the home")?;
         let last = invariants::History::of(self, home).last();
@@ -332,10 +337,10 @@ impl World {
     ) -> Checked {
         let hub = self.hub(site);
         let is_failover = !matches!(request, MoveRequest::Switchover { .. });
-        let driver = hub
-            .driver()
-            .filter(|_| !hub.is_frozen())
-            .ok_or("no hub is elected")?;
+        let driver = match hub.driver() {
+            Some(driver) if !hub.is_frozen() => driver,
+            Some(_) | None => return Err("no hub is elected".to_owned()),
+        };
         let mut lines = hub.enter(|_| driver.start_move(request, dry_run)).unwrap();
         loop {
             let line = match tokio::time::timeout(POLL_INTERVAL, lines.recv()).await {
@@ -378,7 +383,11 @@ impl World {
 
     /// Turns local reads of [`LOCAL_PREFIX`] on, or off for a wait of zero.
     pub(super) async fn set_local_reads(&self, wait_ms: u32) -> Checked {
-        let prefixes = Vec::from_iter((wait_ms > 0).then(|| LOCAL_PREFIX.to_owned()));
+        let prefixes = if wait_ms > 0 {
+            vec![LOCAL_PREFIX.to_owned()]
+        } else {
+            Vec::new()
+        };
         let engine = self.gateway(US).engine().unwrap();
         let result = crate::LocalReads::store(engine.cluster(), prefixes, wait_ms).await;
         result.map_err(|error| error.to_string())
@@ -411,15 +420,16 @@ impl World {
                 if let Some(home) = home.filter(|home| *home != site && *count >= 2) {
                     tracing::info!("rebuilding {}", REGIONS[site]);
                     invariants::check_rebuild(self, site, home)?;
-                    // Unlike a snapshot of the home, an empty cluster lacks the marker that a running mirror expects.
+                    // Restart the hubs if a mirror is running. Unlike a snapshot of the home, an empty cluster lacks the marker
+                    // lease that such a mirror expects.
                     let has_mirror = self
                         .status(site)
                         .is_some_and(|status| status.mirror.is_some());
-                    let _hubs: Vec<_> = self
-                        .hubs_of(site)
-                        .filter(|_| has_mirror)
-                        .map(Node::crash)
-                        .collect();
+                    let _hubs: Vec<_> = if has_mirror {
+                        self.hubs_of(site).map(Node::crash).collect()
+                    } else {
+                        Vec::new()
+                    };
                     let _down = self.etcd[site].crash();
                     let disk = if self.excuses.lock().compacted {
                         self.etcd[home].disk.lock().restored()

@@ -1,7 +1,11 @@
-//! Finishes a change of users whose client has given up, or that takes longer than one period of the hub's leases.
+//! Runs a client's change of etcd's users to its end, even if the client gives up or the change is slow.
 //!
-//! Without etcd's response, the hub's copy of the users would be wrong. No standby would then be in sync until the hub
-//! has read a snapshot, which can take minutes.
+//! The home's hub keeps a copy of the users for the standbys, and updates it from etcd's response to each change. Without that
+//! response the copy would be wrong. No standby would then be in sync until the hub has read a snapshot of etcd, which can take
+//! minutes. So a change that has begun runs in its own task.
+//!
+//! A write may normally be sent only until the hub's election or the home's lease runs out. Hashing a password can take longer than
+//! that, so [`Renewals`] extends the deadline for as long as the hub renews its authority without a gap.
 
 use std::{
     future::pending,
@@ -26,20 +30,20 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// Longer than etcd's own limit for a write.
+/// The timeout of each write. Longer than etcd's own limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Much shorter than a lease.
+/// How often the deadline is extended. Much shorter than the hub's election or the home's lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Where a change learns that the hub's authority has been renewed. Hashing a password can take longer than a lease.
+/// Follows the renewals of the hub's authority, in order to extend the deadline of a slow change.
 pub(crate) struct Renewals {
     pub(crate) states: watch::Receiver<HubState>,
     pub(crate) send_grace: Duration,
 }
 
 impl Renewals {
-    /// Extends `send_by` for as long as the hub leads without a gap. After one, another hub may have made a later
-    /// change of the same user. Never returns.
+    /// Extends `send_by` for as long as the hub serves as the home without a gap. After a gap, another hub may have made a later
+    /// change of the same user, which this change must not overwrite. Never returns.
     async fn extend(mut self, send_by: &Mutex<Option<Instant>>) {
         let epoch = self.states.borrow().authority.epoch();
         loop {
@@ -53,7 +57,7 @@ impl Renewals {
             {
                 *end = renewed.max(*end);
             }
-            // Only a gap or another change wakes the receiver. A renewal does not.
+            // Poll, because a renewal does not wake the receiver. Only a gap or another change does.
             if let Ok(Err(_)) = timeout(POLL_INTERVAL, self.states.changed()).await {
                 break;
             }
@@ -108,7 +112,7 @@ pub(crate) async fn forward(
     result.map_err(|_| CallError::connection_lost())?
 }
 
-/// Gives each write its own deadline, and notes the first.
+/// Wraps etcd for one change. It gives each write a fresh deadline, and records when the first write begins.
 struct UninterruptedWrites {
     etcd: Arc<dyn Home>,
     has_begun: AtomicBool,

@@ -1,8 +1,16 @@
-//! Keeps the tokens of clients valid across moves (decision 0020).
+//! Keeps the auth tokens of clients valid across moves of the home (decision 0020).
 //!
-//! etcd cannot import a token, or act for a user without its password. The home's hub therefore keeps each login
-//! request, encrypted with the token that it has produced, and shares these with the other sites. It does not keep
-//! the token. When a client presents that token to a later home, its hub repeats the login there.
+//! A token works only in the etcd cluster that issued it. etcd can neither import a token, nor act for a user without the password.
+//! So the hubs repeat the login:
+//!
+//! 1. When a client logs in, the home's hub encrypts the login request with a key derived from the resulting token. It stores the
+//!    result under a digest of the token, and does not keep the token itself.
+//! 2. The hubs of all sites exchange these entries in [`Batch`]es.
+//! 3. When the client presents its token to a later home, that home's hub decrypts the request and logs in with it.
+//! 4. The hub puts the new token into the client's calls. So etcd still checks the password and every permission.
+//!
+//! A token must not outlive what etcd would have allowed. An entry therefore ends when the token expires, and when the user's
+//! password changes. Entries exist only in memory.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -30,7 +38,7 @@ use tokio::{
 };
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// The metadata keys for gRPC and JSON clients.
+/// The metadata keys that carry a token: the first for gRPC clients, the second for JSON clients.
 pub(crate) const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 
 /// With these limits the table takes at most 40 MB.
@@ -41,11 +49,11 @@ const REQUEST_BYTES_MAX: usize = 512;
 /// The most logins in one message.
 pub(crate) const BATCH_MAX: usize = 512;
 
-/// etcd's default `--auth-token-ttl`. It applies unless a shorter one has been measured.
+/// etcd's default `--auth-token-ttl`. It applies unless a shorter TTL has been measured.
 const IDLE_TTL_DEFAULT: Duration = Duration::from_secs(300);
 
-/// A reported use counts only if it is this much later than the known one. Otherwise the delay of each message
-/// would keep a token alive.
+/// A use of a token that another hub reports counts only if it is this much later than the known use. Otherwise the delay of each
+/// message between the hubs would keep the token alive forever.
 const USE_PRECISION: Duration = Duration::from_secs(1);
 
 type Id = u128;
@@ -60,9 +68,9 @@ struct Login {
     user: String,
     /// The encrypted request, in Base64.
     request: String,
-    /// A digest of the password's hash at that time. Any change of the password ends the token, as in etcd.
+    /// A digest of the password's hash at the time of the login. Any change of the password ends the token, as in etcd.
     password: Option<u64>,
-    /// When a JWT expires, in Unix seconds. A simple token expires when it is idle.
+    /// When the token expires, in Unix seconds, if it is a JWT. A simple token expires after it has been idle.
     expires: Option<u64>,
 }
 
@@ -70,7 +78,7 @@ struct Entry {
     login: Login,
     added: Instant,
     used: Instant,
-    /// The value of `used` when the entry got its sequence number.
+    /// The value of `used` when the entry was last marked as changed, so that other hubs receive it.
     shared: Instant,
     sequence: u64,
 }
@@ -134,7 +142,7 @@ pub(crate) struct Logins {
     users: Arc<UserCache>,
     /// Signals a new login.
     pub(crate) added: watch::Sender<()>,
-    /// Known only to this process.
+    /// A key that only this process has. It is used for the digests of login requests, which contain passwords.
     secret: hmac::Key,
 }
 
@@ -142,17 +150,17 @@ pub(crate) struct Logins {
 pub(crate) struct Presented {
     id: Id,
     token: Vec<u8>,
-    /// The epoch in which it was issued.
+    /// The epoch in which the token was issued.
     pub(crate) epoch: Epoch,
 }
 
-/// The token of this home for a [`Presented`] one.
+/// The token of this home that replaces a [`Presented`] token, or the login that is needed to get it.
 pub(crate) enum Replacement {
     Known(AsciiMetadataValue),
     Needed(RepeatedLogin),
 }
 
-/// A login to make for a client. Other replacements for the same user wait while it exists.
+/// A login that the hub must make for a client. Other replacements for the same user wait while this value exists.
 pub(crate) struct RepeatedLogin {
     presented: Id,
     request: Vec<u8>,
@@ -250,7 +258,8 @@ impl Logins {
         }
     }
 
-    /// Looks for a token of the home in `epoch` that replaces an earlier home's. It is not `rejected`.
+    /// Looks for a token of the home in `epoch` that replaces an earlier home's token. The result differs from `rejected`, a
+    /// replacement that etcd has just refused.
     pub(crate) async fn replace(
         &self,
         presented: &Presented,
@@ -259,7 +268,7 @@ impl Logins {
     ) -> Result<Replacement, CallError> {
         let opened = self.open(presented, epoch);
         let (request, local) = opened.ok_or(EtcdError::INVALID_AUTH_TOKEN)?;
-        // Clients with the same password share a token. Each login costs etcd about 60 ms.
+        // Clients with the same user and password share one replacement, because each login costs etcd about 60 ms.
         let local = local.lock_owned().await;
         let known = local.get(&id_of(&self.secret, &request));
         Ok(match known.filter(|token| Some(*token) != rejected) {
@@ -333,8 +342,10 @@ impl Logins {
         Some((request.ok()?.to_vec(), local.clone()))
     }
 
-    /// Handles a change of users that this hub has not made, and that happened after `since`. Later logins may
-    /// have used a password that the hub did not know yet.
+    /// Handles a change of users that this hub has not made, and that happened after `since`.
+    ///
+    /// A login after that time may have used a new password, while the hub recorded the digest of the old password. Those digests
+    /// are removed, so that they do not end valid tokens.
     pub(crate) fn forget_passwords(&self, since: Instant) {
         let table = &mut *self.table.lock();
         for entry in table.entries.values_mut() {
@@ -387,7 +398,7 @@ impl Logins {
         }
     }
 
-    /// Adds the logins that another site's hub has sent.
+    /// Adds the logins that another hub has sent. If they come from the home, they replace the entries that this hub has.
     pub(crate) fn merge(&self, batch: Batch, is_from_home: bool) {
         let table = &mut *self.table.lock();
         if is_from_home {
@@ -439,7 +450,7 @@ fn cipher(token: &[u8]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, key.as_ref()).expect("the key has 32 bytes"))
 }
 
-/// Each key encrypts one login, and the cipher tolerates a repeated nonce.
+/// Returns a constant nonce. That is safe, because each key encrypts only one login, and AES-GCM-SIV tolerates a repeated nonce.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }

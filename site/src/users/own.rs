@@ -1,4 +1,9 @@
-//! Keeps the etcd users of an installation's own nodes working, whatever clients do (decision 0037).
+//! Keeps the etcd users with which Meridian's own nodes log in working, whatever clients do (decision 0037).
+//!
+//! A client with the role `root` could lock the nodes out of etcd: by enabling authentication before their users exist, or by
+//! changing or deleting those users. So the hub passes each change of users through [`OwnUsers::admit`]. That creates the
+//! *built-in* users, which Meridian manages itself, before authentication is enabled, and rejects a change that would break a
+//! node's login.
 
 use std::{collections::BTreeSet, sync::OnceLock};
 
@@ -19,7 +24,7 @@ pub type FrontendPrefixes = Box<dyn Fn() -> BTreeSet<String> + Send + Sync>;
 
 pub(crate) struct OwnUsers {
     cluster: Cluster,
-    /// That of the hubs, and perhaps the built-in one of the frontends. Empty outside an installation.
+    /// The login of the hubs, and possibly the built-in login of the frontends. Empty outside an installation.
     pub(crate) logins: Mutex<Vec<Credentials>>,
     pub(crate) frontend_prefixes: OnceLock<FrontendPrefixes>,
     changing: tokio::sync::Mutex<()>,
@@ -35,7 +40,7 @@ impl OwnUsers {
         }
     }
 
-    /// Returns the built-in users as they are to be now.
+    /// Returns the built-in users with the passwords and permissions that they should have now.
     pub(crate) fn builtin(&self) -> Vec<BuiltinUser> {
         let prefixes = self
             .frontend_prefixes
@@ -71,7 +76,8 @@ impl OwnUsers {
         if logins.is_empty() || ended.is_none() && call.method != Method::AuthEnable {
             return Ok(());
         }
-        // Listing roles needs the same right as a change. Others must not learn whether they have guessed a password.
+        // Check the client's rights first, by listing the roles, which needs the same right as a change. Otherwise the response
+        // would tell anyone whether they have guessed a node's password.
         let listing = Call {
             method: Method::AuthRoleList,
             message: Default::default(),
@@ -96,14 +102,16 @@ impl OwnUsers {
         }
     }
 
-    /// Returns why authentication must not be enabled yet.
+    /// Creates the built-in users before authentication is enabled. Returns a reason instead if the hubs could not log in
+    /// afterwards.
     async fn prepare_enabling(
         &self,
         logins: &[Credentials],
         store: &UserStore,
     ) -> Result<Option<String>, UsersError> {
         let mut users = Users::clone(&*store.read().await?.1);
-        // etcd refuses the call without this user. etcdctl grants the role when etcd asks for it.
+        // Without the user `root`, etcd itself refuses to enable authentication. Assume that this user has the role `root`, because
+        // etcdctl grants it when etcd asks for it.
         let Some(roles) = users.inventory.users.get_mut(ROOT) else {
             return Ok(None);
         };

@@ -1,4 +1,11 @@
-//! Which sites have the home's users, as one hub knows it (decision 0020). The tasks in `users` keep this current.
+//! Tracks which sites have the home's current etcd users (decision 0020).
+//!
+//! Users are not in the revision log, so the home's hub sends them to each standby as an [`Update`]. The tasks in `tenure::users`
+//! do the sending and copying, and record their progress here:
+//!
+//! - At the home, [`AtHome`] has the version that each standby has confirmed. A standby that lacks a change is not in sync, and in
+//!   synchronous mode a change is acknowledged only when the required standbys have it.
+//! - At a standby, [`Received`] has the last update. The standby refuses an automatic failover until it has copied that update.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,11 +26,11 @@ use crate::users::{logins::Logins, own::OwnUsers};
 
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A standby stays in sync while it receives a change, if it had the latest users this recently. A problem is
-/// reported after the same time.
+/// A standby stays in sync while it receives a change, if it had the latest users this recently. A problem with users appears in
+/// the status after the same time.
 const LAG_MAX: Duration = Duration::from_secs(2);
 
-/// A standby ignores an earlier version for this long after a later one, because it may come from a replaced hub.
+/// After receiving a version, a standby ignores earlier versions for this long, because they may come from a hub that was replaced.
 const REORDERING_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) fn changes_users(method: Method) -> bool {
@@ -35,17 +42,17 @@ pub(crate) fn changes_users(method: Method) -> bool {
 pub(crate) struct Update {
     pub(crate) epoch: Epoch,
     pub(crate) version: AuthVersion,
-    /// `None` if the standby has confirmed this version, or the home is still reading it.
+    /// The users. `None` if the standby has confirmed this version, or if the home is still reading them.
     pub(crate) users: Option<Users>,
 }
 
 /// The state of a hub while it serves.
 #[derive(Default)]
 pub(crate) struct AtHome {
-    /// Whether the cache has been compared with etcd since this hub serves.
+    /// Whether the cached users have been compared with etcd since this hub began to serve.
     pub(crate) has_observed: bool,
     pub(crate) is_unsupported: bool,
-    /// What each standby has confirmed, and when that was the home's latest state.
+    /// The users that each standby has confirmed, and the time when they were the home's latest.
     pub(crate) confirmed: BTreeMap<String, (KnownUsers, Instant)>,
     /// The last version that was acknowledged to a client as durable.
     acknowledged: AuthVersion,
@@ -71,7 +78,7 @@ pub(crate) struct Received {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CopyState {
-    /// This hub has only a version, and nothing to compare it with.
+    /// This hub has received only a version, and has no users to compare its cluster with.
     Unknown,
     Copying,
     Current,
@@ -80,7 +87,7 @@ pub(crate) enum CopyState {
 
 pub(crate) struct UserState {
     pub(crate) cache: Arc<UserCache>,
-    /// The site's own cluster.
+    /// Reads and writes the users of the site's own cluster.
     pub(crate) store: UserStore,
     pub(crate) logins: Logins,
     pub(crate) own: OwnUsers,
@@ -88,7 +95,7 @@ pub(crate) struct UserState {
     pub(crate) received: watch::Sender<Option<Received>>,
     /// Wakes the task that reads the home's users, or copies them.
     pub(crate) wake: Notify,
-    /// What is wrong, and since when anything has been.
+    /// The current problem, and since when there has been any problem without interruption.
     problem: Mutex<Option<(String, Instant)>>,
 }
 
@@ -123,7 +130,8 @@ impl UserState {
 
     pub(crate) fn problem(&self) -> Option<String> {
         let (text, since) = self.problem.lock().clone()?;
-        (since.elapsed() >= LAG_MAX).then_some(text)
+        let has_lasted = since.elapsed() >= LAG_MAX;
+        has_lasted.then_some(text)
     }
 
     /// Whether the standby in `region` may be recorded as in sync.
@@ -138,8 +146,10 @@ impl UserState {
                 && (known.version.is_initial() || keeps_up || home.has(region, &known))
     }
 
-    /// Waits until the regions that have the cluster's current users are `enough`. If etcd cannot mirror users, that
-    /// is all it takes unless a standby `is_demanded`. The caller sets the timeout.
+    /// Waits until `enough` accepts the list of regions that have the cluster's current users. The caller sets the timeout.
+    ///
+    /// If this version of etcd does not allow copying users, the function returns at once, unless the call demands a standby
+    /// (`is_demanded`).
     pub(crate) async fn wait_until_stored(
         &self,
         enough: impl Fn(&[String]) -> bool,
@@ -157,7 +167,7 @@ impl UserState {
         let mut changes = self.home.subscribe();
         let mut is_stored = false;
         loop {
-            // Under one lock, so that no other standby gets in sync without this version.
+            // Check and update under one lock, so that no other standby can count as in sync without this version in between.
             self.home.send_if_modified(|home| {
                 let regions = home
                     .confirmed
@@ -172,7 +182,7 @@ impl UserState {
             if is_stored {
                 return;
             }
-            // The required standbys may change too.
+            // Check again periodically, because the set of required standbys may change too.
             let _ = timeout(RETRY_DELAY, changes.changed()).await;
         }
     }
@@ -228,7 +238,8 @@ impl UserState {
         })
     }
 
-    /// The home's users, if this hub is the home's or receives them. They are `None` while the home reads them.
+    /// Returns the home's users with their version, if this hub serves as the home or receives them from the home. The users are
+    /// `None` while the home is still reading them.
     pub(crate) fn of_home(&self) -> Option<(AuthVersion, Option<Users>)> {
         let (version, users) = match (&*self.received.borrow(), self.cache.known()) {
             (Some(received), _) => (received.version, received.users.clone()),

@@ -85,7 +85,11 @@ impl Etcd {
     }
 
     pub(super) async fn write(&self) {
-        let value = (fastrand::u8(..4) > 0).then(|| fastrand::u64(..).to_be_bytes().to_vec());
+        let value = if fastrand::u8(..4) > 0 {
+            Some(fastrand::u64(..).to_be_bytes().to_vec())
+        } else {
+            None
+        };
         self.set(vec![b'k', fastrand::u8(..6)], value).await;
     }
 
@@ -145,7 +149,11 @@ impl Etcd {
             model.installation = format!("secret {}", lease.get()).into();
             model.leases.push((lease, TTL_S));
             model.leases.sort();
-            (model.leases.len() > 2).then(|| model.leases.remove(1))
+            if model.leases.len() > 2 {
+                Some(model.leases.remove(1))
+            } else {
+                None
+            }
         };
         if let Some((id, _)) = ended {
             self.cluster().lease_revoke(id).await.unwrap();
@@ -231,7 +239,8 @@ impl Stamps for Etcd {
             } else {
                 true_ms() - model.revisions.get(&revision.get())?.0
             };
-            (age < 60_000).then(|| time_of("hub").as_millis() as u64 - age)
+            let is_recent = age < 60_000;
+            is_recent.then(|| time_of("hub").as_millis() as u64 - age)
         };
         revisions
             .iter()

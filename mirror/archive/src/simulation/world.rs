@@ -172,7 +172,12 @@ impl World {
         let (plan, image) = self.archive.restore(target, None, &|_, _| ()).await?;
         let fields = image.records.iter().map(|record| record.fields());
         let keys: Keys = fields
-            .map(|it| (it.key.to_vec(), (it.value.to_vec(), it.mod_revision.get())))
+            .map(|record| {
+                (
+                    record.key.to_vec(),
+                    (record.value.to_vec(), record.mod_revision.get()),
+                )
+            })
             .collect();
         assert_eq!(
             Some(&keys),

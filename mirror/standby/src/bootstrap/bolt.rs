@@ -1,23 +1,25 @@
-//! Reads and edits bbolt files (format version 2), as far as a bootstrap needs to.
+//! Reads and edits bbolt files (format version 2), the database format of etcd's snapshots.
 //!
-//! The file is a B+tree of fixed-size pages. It starts with two meta pages. The one with the
-//! higher transaction id points to the root page. All numbers are little-endian. Edits append pages
-//! and then update the meta pages, so they are atomic. Damaged input causes an error, never a panic
-//! or a loop.
+//! etcd has no API that changes a lease's TTL, removes revisions or returns password hashes. So a bootstrap and the copying of
+//! users work on the snapshot file, and this module implements as much of the format as they need.
+//!
+//! The file is a B+tree of fixed-size pages. It starts with two meta pages, and the meta page with the higher transaction id points
+//! to the root page. All numbers are little-endian. An edit appends pages and then updates the meta pages, so it is atomic. Damaged
+//! input must cause an error, never a panic or an endless loop.
 
 use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt};
 
 use bytes::BufMut;
 use meridian_keyspace::fnv1a;
 
-/// `id` u64, `flags` u16, `count` u16, `overflow` u32.
+/// The size of a page's header: `id` u64, `flags` u16, `count` u16, `overflow` u32.
 const PAGE_HEADER_BYTES: usize = 16;
 
-/// In a leaf: `flags`, `pos`, `ksize` and `vsize`, each u32. In a branch: `pos` u32, `ksize` u32,
-/// `pgid` u64. `pos` is the offset of the key from the element.
+/// The size of an element. In a leaf it has `flags`, `pos`, `ksize` and `vsize`, each u32. In a branch it has `pos` u32, `ksize`
+/// u32 and `pgid` u64. `pos` is the offset of the key from the element.
 const ELEMENT_BYTES: usize = 16;
 
-/// `root` u64, `sequence` u64. If `root` is zero, the bucket's only page follows inline.
+/// The size of a bucket's header: `root` u64, `sequence` u64. If `root` is zero, the bucket's only page follows inline.
 const BUCKET_HEADER_BYTES: usize = 16;
 
 const BRANCH_PAGE: u16 = 1;
@@ -96,7 +98,7 @@ impl Meta {
             && meta.page_bytes.is_power_of_two()
             && (512..=1 << 20).contains(&meta.page_bytes)
             && meta.pages < PAGES_MAX;
-        is_valid.then_some(meta).ok_or(DAMAGED)
+        if is_valid { Ok(meta) } else { Err(DAMAGED) }
     }
 
     fn encode(self) -> Vec<u8> {
@@ -144,8 +146,10 @@ impl<'a, F: FileExt> Database<'a, F> {
         let Some(entry) = self.get(&Bucket::Root(self.meta.root), name)? else {
             return Ok(None);
         };
-        let inline = entry.value.get(BUCKET_HEADER_BYTES..);
-        let inline = inline.filter(|_| entry.is_bucket).ok_or(DAMAGED)?;
+        if !entry.is_bucket {
+            return Err(DAMAGED);
+        }
+        let inline = entry.value.get(BUCKET_HEADER_BYTES..).ok_or(DAMAGED)?;
         match number(&entry.value, 0, 8)? {
             0 if page_kind(inline)? == LEAF_PAGE => Ok(Some(Bucket::Inline(inline.to_vec()))),
             root => Ok(Some(Bucket::Root(root))),
@@ -284,7 +288,9 @@ impl Database<'_> {
         };
         let mut entries = Vec::new();
         self.for_each(&last, |entry| {
-            entries.extend((entry.key[..] < *limit).then_some(entry));
+            if entry.key[..] < *limit {
+                entries.push(entry);
+            }
             Ok(())
         })?;
         if leaves.is_empty() {
@@ -343,6 +349,7 @@ impl Database<'_> {
         self.commit()
     }
 
+    /// Makes the appended pages the current state. They reach the disk before the meta pages that point to them.
     fn commit(mut self) -> Result<()> {
         self.file.sync_data()?;
         for id in [1, 0] {
@@ -353,7 +360,8 @@ impl Database<'_> {
         Ok(self.file.sync_data()?)
     }
 
-    /// Writes a tree from a level with pages of `kind` up, and returns its root page.
+    /// Writes a tree from the bottom up, and returns its root page. `level` has the entries of the lowest level, whose pages are of
+    /// `kind`.
     fn append_tree(&mut self, mut kind: u16, mut level: Vec<Entry>) -> Result<u64> {
         level.sort_by(|a, b| a.key.cmp(&b.key));
         while self.count_fitting(&level) < level.len() {
@@ -386,7 +394,7 @@ impl Database<'_> {
         }
     }
 
-    /// Returns the new page's id. The values of a branch's entries are the ids of its children.
+    /// Appends a page with `entries`, and returns its id. In a branch, the values of the entries are the ids of the children.
     fn append_page(&mut self, kind: u16, entries: &[Entry]) -> Result<u64> {
         let mut elements = Vec::<u8>::new();
         let mut data = Vec::<u8>::new();
@@ -413,7 +421,7 @@ impl Database<'_> {
         Ok(id)
     }
 
-    /// Returns the number of pages written.
+    /// Writes one page with its overflow pages, and returns how many pages that took.
     fn write_page(&self, id: u64, kind: u16, count: usize, body: &[u8]) -> Result<u64> {
         let pages = ((PAGE_HEADER_BYTES + body.len()) as u64).div_ceil(self.meta.page_bytes);
         let mut bytes = id.to_le_bytes().to_vec();
@@ -427,15 +435,16 @@ impl Database<'_> {
     }
 }
 
-/// A database that arrives as a stream, without the pages of the bucket `key`. Those are almost all of it.
+/// Collects a database that arrives as a stream, but drops the pages of the bucket `key`. Those pages are almost all of the file,
+/// so the rest fits into memory.
 #[derive(Default)]
 pub(crate) struct PagesWithoutKeys {
     page_bytes: usize,
-    /// By offset.
+    /// The kept pages, by their offset in the file.
     pages: BTreeMap<u64, Vec<u8>>,
     incomplete: Vec<u8>,
     next_id: u64,
-    /// The pages before this one continue a page that was kept.
+    /// All pages with an id below this value are kept, because they are overflow pages of a kept page.
     keep_until: u64,
 }
 
@@ -450,7 +459,8 @@ impl PagesWithoutKeys {
             self.page_bytes = page_bytes;
             self.keep_until = 2;
         }
-        // Each page is judged alone, because the header of a free page can claim pages that are in use again.
+        // Examine every page by itself instead of skipping overflow pages, because the header of a free page can claim pages that
+        // are in use again.
         for page in self.incomplete.chunks_exact(self.page_bytes) {
             let kind = page_kind(page)?;
             if number(page, 0, 8)? == self.next_id
@@ -472,7 +482,7 @@ impl PagesWithoutKeys {
     }
 }
 
-/// Returns the page size of a file that begins with `start`, or `None` if that is too short.
+/// Returns the page size of a file that begins with `start`, or `None` if `start` is too short to show it.
 pub(super) fn page_bytes(start: &[u8]) -> Result<Option<usize>> {
     match number(start, PAGE_HEADER_BYTES as u64 + 8, 4) {
         Ok(size @ 512..=0x10_0000) => Ok(Some(size as usize)),
@@ -481,20 +491,23 @@ pub(super) fn page_bytes(start: &[u8]) -> Result<Option<usize>> {
     }
 }
 
-/// Where a leaf's key and value lie.
+/// The byte ranges of the key and the value of one element in a leaf.
 pub(super) struct Element {
     is_bucket: bool,
     pub(super) key: Range<usize>,
     pub(super) value: Range<usize>,
 }
 
-/// Finds the elements of the page `id` with which `bytes` begin, if it is a leaf, and of the bucket `inline` if that
-/// page holds it. Leaves out those that end after `bytes`. The page may be a free one, with any contents.
+/// Returns the elements of the page `id`, which starts at the beginning of `bytes`, if that page is a leaf.
+///
+/// If the page holds the bucket named `inline` as an inline bucket, the result includes that bucket's elements. Elements that end
+/// beyond `bytes` are left out. The page may be a free page with arbitrary contents.
 pub(super) fn elements_of_leaf(bytes: &[u8], id: u64, inline: &[u8]) -> Vec<Element> {
     if number(bytes, 0, 8).ok() != Some(id) {
         return Vec::new();
     }
-    let (buckets, mut elements): (Vec<_>, _) = leaf_elements(bytes, 0).partition(|it| it.is_bucket);
+    let (buckets, mut elements): (Vec<_>, _) =
+        leaf_elements(bytes, 0).partition(|element| element.is_bucket);
     for Element { key, value, .. } in buckets {
         if bytes[key] == *inline && number(&bytes[value.clone()], 0, 8).ok() == Some(0) {
             elements.extend(leaf_elements(

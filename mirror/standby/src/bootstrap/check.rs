@@ -1,4 +1,8 @@
-//! Checks that a standby is a restore of this home, by its key count and a sample of its keys.
+//! Checks that a standby is a copy of this home, before a mirror writes to it.
+//!
+//! The check guards against wrong endpoints, a snapshot of another cluster, and a home that was restored from a backup. At the
+//! standby's revision, it compares the number of keys and a sample of the keys on both clusters. It does not compare all keys as
+//! `verify` does, because the mirror waits for the result each time that it starts.
 
 use std::time::Duration;
 
@@ -18,13 +22,14 @@ use crate::{
 
 const SAMPLE_KEYS_MAX: usize = 64;
 
-/// Enough to bisect 64 times, and to skip some common prefixes.
+/// The most requests for choosing a sample: enough to bisect 64 times, and to skip some common prefixes.
 const SAMPLE_REQUESTS_MAX: usize = 400;
 
-/// The requests are sequential, and the standby receives nothing meanwhile. A slow one gets a smaller sample.
+/// The time limit for choosing a sample. The requests are sequential, and the mirror replays nothing meanwhile, so a slow standby
+/// gets a smaller sample.
 const SAMPLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The keys after a longer key are not sampled, because a request with two such bounds can exceed etcd's limit.
+/// A gap whose lower bound is longer than this is not sampled, because a request with two such bounds can exceed etcd's limit.
 const GAP_BOUND_BYTES_MAX: usize = 4 << 10;
 
 /// After this many bisections with an empty upper half, search for a common prefix instead.
@@ -36,7 +41,7 @@ const BRIEF_SAMPLE_COUNTED_MAX: i64 = 500_000;
 /// Keys read from the standby at once. This takes at most 12 MiB of memory with values of 1.5 MiB.
 const CONCURRENT_STANDBY_READS: usize = 8;
 
-/// The size of the standby's records whose copies at the home are read at once. Most samples need one round trip.
+/// The total size of the records that are being compared at once. Most samples fit, and so need only one round trip to the home.
 const COMPARED_BYTES_MAX: u32 = 6 << 20;
 const SHOWN_BYTES_MAX: usize = 48;
 
@@ -106,7 +111,8 @@ pub async fn check(source: &Source, standby: &Standby) -> Result<CheckedStandby,
     check_with(source, standby, Sample::Full).await
 }
 
-/// Like [`check`]. In synchronous mode clients wait for it, so it makes only three round trips to the home.
+/// Like [`check`], with a choice of sample. In synchronous mode clients wait for the check, so it makes only three round trips to
+/// the home.
 pub(crate) async fn check_with(
     source: &Source,
     standby: &Standby,
@@ -156,7 +162,8 @@ pub(crate) async fn check_with(
     })
 }
 
-/// Returns `None` for an embedded home, because a standby that is restored from one has the same ids.
+/// Returns the ids of the home's members. Returns `None` for an embedded home, because a standby that was restored from an embedded
+/// home has the same ids.
 async fn member_ids(home: &Cluster) -> Result<Option<Vec<u64>>, CallError> {
     if home.home().describe().kind != "etcd" {
         return Ok(None);
@@ -357,7 +364,7 @@ impl Sampler<'_> {
         Ok((count, records.first().map(|record| record.key().to_vec())))
     }
 
-    /// Splits a gap, and returns the first key of its upper half.
+    /// Splits a gap into two, adds those to `gaps`, and returns the first key of the upper half, if there is such a key.
     async fn bisect(
         &mut self,
         mut gap: Gap,

@@ -1,4 +1,7 @@
 //! Creates an etcd snapshot file from keys, leases and users, without a running etcd.
+//!
+//! etcd's API cannot create a key with a given revision or version. To restore a cluster from an archive with its original revision
+//! numbers, Meridian therefore writes etcd's database itself, and passes the file to etcd's restore tool.
 
 use std::{fs::File, path::Path};
 
@@ -102,7 +105,7 @@ impl Image {
         let meta = vec![
             entry("finishedCompactRev", &*compacted),
             entry("scheduledCompactRev", &*compacted),
-            // etcd 3.6 recognizes the format of 3.5 by these two. It replaces their values.
+            // etcd 3.6 recognizes the format of 3.5 by these two keys. It replaces their values.
             entry("confState", "{}"),
             entry("term", 1_u64.to_be_bytes()),
         ];
@@ -137,7 +140,7 @@ impl Image {
     }
 }
 
-/// `sub` only has to distinguish the keys of one revision.
+/// Returns the key under which etcd stores a change. `sub` only has to distinguish the changes of one revision.
 fn revision_key(revision: Revision, sub: i64) -> Vec<u8> {
     [&revision.get().to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
 }

@@ -1,4 +1,8 @@
-//! Downloads a snapshot, resuming after interruptions where the source supports it.
+//! Downloads the home's snapshot for a bootstrap, which creates a standby from that snapshot.
+//!
+//! A [`SnapshotSource`] provides the bytes. A hub keeps its snapshots for a while, so a download from a hub resumes after an
+//! interruption. A download directly from etcd starts again. The file is hashed while it is written, and is deleted if its checksum
+//! is wrong.
 
 use std::{
     fs::File,
@@ -60,7 +64,7 @@ pub struct ResumePoint {
 pub struct Download {
     /// The snapshot's id, if the download can be resumed.
     pub id: Option<u64>,
-    /// The offset of the first byte: the requested one, or zero for a new snapshot.
+    /// The offset of the first byte: the requested offset, or zero for a new snapshot.
     pub offset: u64,
     /// The size of the whole snapshot, including its checksum.
     pub size: u64,
@@ -82,7 +86,7 @@ pub enum DownloadError {
 /// Provides snapshots of the home.
 #[async_trait]
 pub trait SnapshotSource: Send + Sync {
-    /// Resumes a download if the snapshot still exists. Otherwise starts a new one.
+    /// Resumes a download if the snapshot still exists. Otherwise starts to download a new snapshot.
     async fn open(&self, resume: Option<ResumePoint>) -> Result<Download, DownloadError>;
 }
 

@@ -1,4 +1,6 @@
-//! The errors of a bootstrap.
+//! The errors of a bootstrap, which creates a standby from a snapshot of the home.
+//!
+//! `meridian mirror bootstrap` prints them to the operator, so each message also says what to do next.
 
 use std::{
     io,

@@ -1,4 +1,14 @@
-//! Plans and runs a bootstrap. Planning finds most problems before anything is downloaded.
+//! Plans and runs a bootstrap, which creates a standby from a snapshot of the home.
+//!
+//! [`BootstrapOptions::plan`] finds most problems before anything is downloaded, and decides whether the snapshot of an earlier run
+//! can be reused. [`Plan::run`] then takes these steps:
+//!
+//! 1. Download the snapshot.
+//! 2. Add the *hold* to its leases: extra TTL, so that they do not expire on the standby while the mirror is down.
+//! 3. Restore the data directories of the members on this machine.
+//!
+//! Each completed step is recorded in a state file, so an interrupted run continues where it stopped. All members of a standby must
+//! be restored from the same snapshot.
 
 use std::{
     fs,
@@ -68,11 +78,11 @@ pub struct BootstrapReport {
 /// A snapshot that is ready to be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// Its revision.
+    /// The snapshot's revision.
     pub revision: Revision,
     /// The number of leases.
     pub leases: u64,
-    /// The hold added to their TTLs.
+    /// The extra time that was added to the leases' TTLs.
     pub hold: Hold,
     /// The file's size.
     pub size: u64,
@@ -84,7 +94,8 @@ impl BootstrapReport {
     /// Returns a warning if the home has compacted the snapshot's revision in the meantime.
     pub async fn warning(&self, home: &Cluster) -> Option<String> {
         let revision = self.snapshot.revision;
-        matches!(has_history(home, revision).await, Ok(false)).then(|| {
+        let was_compacted = matches!(has_history(home, revision).await, Ok(false));
+        was_compacted.then(|| {
             format!(
                 "the home has already compacted revision {revision}. The mirror can only \
              continue while a hub still buffers it, so start the members and the mirror \
@@ -136,8 +147,10 @@ impl BootstrapOptions {
 }
 
 impl Plan {
-    /// Accepts a copied snapshot even if the home has compacted its revision. A hub may still
-    /// buffer the log, and all members must use this file anyway.
+    /// Checks a snapshot that was copied from another machine, and returns a note for the operator.
+    ///
+    /// The snapshot is accepted even if the home has compacted its revision. A hub may still buffer the log, and all members must
+    /// use this file anyway.
     async fn adopt_copy(&mut self) -> Result<String> {
         let is_ready = self
             .previous
@@ -204,6 +217,8 @@ impl Plan {
         Ok(is_usable.then(|| format!("{note}: already downloaded")))
     }
 
+    /// Decides for each local member whether its data directory is created, kept or replaced. Fails if that would destroy other
+    /// data.
     fn check_data_dirs(&mut self) -> Result<()> {
         let previous = self.previous.as_ref();
         let sha256 = self
@@ -221,8 +236,8 @@ impl Plan {
         }
         // Replacing a directory needs no additional space.
         if let Some(first) = self.data_dirs.first() {
-            let each = self.home.db_size.unsigned_abs() + WAL_BYTES;
-            check_space(first, each * self.data_dirs.len() as u64)?;
+            let bytes_per_dir = self.home.db_size.unsigned_abs() + WAL_BYTES;
+            check_space(first, bytes_per_dir * self.data_dirs.len() as u64)?;
         }
         self.data_dirs.extend_from_slice(&self.replaced);
         Ok(())

@@ -1,7 +1,8 @@
-//! Restores the members' data directories, or builds the commands that do so.
+//! The options of a bootstrap, and its last step: turning the home's snapshot into data directories for the standby's members.
 //!
-//! Directories are created and deleted under a temporary name, so a data directory is always
-//! complete.
+//! Members on this machine are restored with etcd's own tool. For all other members, and for starting etcd, the bootstrap builds
+//! shell commands that the operator runs. A directory is created and deleted under a temporary name, so a data directory under its
+//! final name is always complete.
 
 use std::{
     collections::HashSet,
@@ -20,7 +21,8 @@ use super::{
     tool::Tool,
 };
 
-/// etcd's default `--max-request-bytes`, plus about 4 KiB for the mirror's guard.
+/// The `--max-request-bytes` of a standby: etcd's default, plus about 4 KiB for the guard key that the mirror adds to each
+/// transaction.
 const STANDBY_REQUEST_BYTES: u64 = 1_577_000;
 
 /// Flags for `https` URLs, with placeholder file names.
@@ -47,7 +49,7 @@ pub struct BootstrapOptions {
     pub local: Option<LocalMembers>,
     /// The start of the standby's `--initial-cluster-token`; the snapshot's checksum is appended.
     pub token: String,
-    /// The members' client URLs, in the same order. Unless there is one per member, only their scheme is used.
+    /// The members' client URLs, in the same order. Unless there is one URL per member, only their scheme is used.
     pub client_urls: Vec<String>,
     /// Whether the members admit only clients with a certificate.
     pub requires_client_certificates: bool,
@@ -60,20 +62,20 @@ pub struct BootstrapOptions {
 /// When to download a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetch {
-    /// Unless an interrupted run has left a usable one.
+    /// Download unless an interrupted run has left a usable snapshot.
     IfNeeded,
-    /// Always.
+    /// Always download.
     Fresh,
-    /// Never. The file was prepared on another machine.
+    /// Never download. The file was prepared on another machine.
     Copied,
 }
 
 /// A member of the standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its peer URL.
+    /// The member's peer URL.
     pub peer_url: String,
 }
 
@@ -108,9 +110,9 @@ pub struct LocalMembers {
 pub struct Commands {
     /// The member's name.
     pub member: String,
-    /// Creates its data directory. `None` if that already exists.
+    /// The command that creates the member's data directory. `None` if the directory already exists.
     pub restore: Option<String>,
-    /// Starts the member.
+    /// The command that starts the member.
     pub start: String,
 }
 
@@ -120,12 +122,12 @@ impl BootstrapOptions {
         self.check_members()?;
         let mut dirs = self.local_members().into_iter().map(|(_, dir)| dir);
         let existing =
-            dirs.find(|dir| fs::read_dir(dir).is_ok_and(|mut in_it| in_it.next().is_some()));
+            dirs.find(|dir| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()));
         existing.map_or(Ok(()), |dir| Err(BootstrapError::Exists(dir)))
     }
 
-    /// Restores the local members from the result of [`Image::write`](super::Image::write). Returns the commands
-    /// that remain, with the quota in bytes.
+    /// Restores the local members from the result of [`Image::write`](super::Image::write). Returns the commands that the operator
+    /// still has to run. `quota` is the cluster's quota in bytes.
     pub async fn restore_image(
         &self,
         tool: &Tool,
@@ -217,7 +219,8 @@ impl BootstrapOptions {
     ) -> Vec<Commands> {
         let cluster = self.initial_cluster();
         let token = self.token_for(sha256);
-        // PATH may have no etcd, or one that is older than the data that the tool writes.
+        // Prefer the etcd next to the restore tool. `PATH` may have no etcd, or an etcd that is too old for the data that the tool
+        // writes.
         let etcd = Some(tool.with_file_name("etcd")).filter(|beside| beside.is_file());
         let etcd = etcd.unwrap_or("etcd".into());
         let commands = self.members.iter().enumerate().map(|(index, member)| {
@@ -226,7 +229,11 @@ impl BootstrapOptions {
             restore.insert(0, tool.display().to_string());
             Commands {
                 member: member.name.clone(),
-                restore: (!restored.contains(&dir)).then(|| shell_command(&restore)),
+                restore: if restored.contains(&dir) {
+                    None
+                } else {
+                    Some(shell_command(&restore))
+                },
                 start: shell_command(&self.start_command(&etcd, index, &token, quota)),
             }
         });
@@ -371,7 +378,8 @@ pub fn shell_command(words: &[String]) -> String {
     quoted.collect::<Vec<_>>().join(" ")
 }
 
-/// etcd can listen only on IP addresses and `localhost`.
+/// Returns the URL to listen on for an advertised `url`. etcd can listen only on IP addresses and `localhost`, so any other host
+/// becomes `0.0.0.0`.
 fn listen_url(url: &str) -> String {
     match url.parse::<Endpoint>() {
         Ok(named) if named.address().ip().is_none() && named.host() != "localhost" => {

@@ -1,7 +1,9 @@
-//! Makes a snapshot of the home out of a diverged cluster's own database, so that nothing crosses the WAN.
+//! Turns a diverged cluster's own database into a snapshot of the home, so that its repair needs no download over the WAN.
 //!
-//! etcd stores every change under its revision, so cutting off the last entries returns the keys to an earlier
-//! state. Leases have no history: one that the lost revisions have revoked is added again.
+//! After a failover, a former home has some last revisions that the new home lacks. Up to there, both have the same history. etcd
+//! stores every change under its revision, so cutting off the last entries returns the keys to that shared state.
+//!
+//! Leases have no history. A lease that the removed revisions have revoked is therefore added again, with its TTL from the home.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -19,7 +21,7 @@ use crate::leases::hold::Hold;
 
 const CONCURRENT_CALLS: usize = 64;
 
-/// For a lease that has ended at the home too. The log deletes its keys.
+/// The TTL for a lease that has ended at the home too. The value matters little, because the home's log deletes the lease's keys.
 const ENDED_TTL_S: i64 = 60;
 
 /// Writes the state of `local` before revision `base` to `file`, for [`Fetch::Copied`](super::Fetch::Copied).
@@ -53,7 +55,7 @@ pub async fn rewind(
     fs::rename(&files.partial, file).map_err(io_error(file))
 }
 
-/// The leases that had keys before one of the revisions from `base` on, and that no longer exist.
+/// Returns the leases that no longer exist, but were attached to a key that a revision from `base` on has changed.
 async fn revoked_leases(local: &Cluster, base: Revision) -> Result<BTreeSet<LeaseId>> {
     let (header, existing) = local.leases().await?;
     let everything = KeyRange::from_wire(&[0], &[0]);

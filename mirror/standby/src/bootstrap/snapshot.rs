@@ -1,6 +1,8 @@
-//! Inspects an etcd snapshot file, and adds the hold to its leases. All functions block.
+//! Inspects and edits an etcd snapshot file before it is restored as a standby. All functions block the thread.
 //!
-//! The hold and the marker lease are written in one atomic edit, so the hold is never added twice.
+//! The main edit adds the *hold* to every lease: extra TTL, so that the lease does not expire on the standby while the mirror is
+//! down. It also adds the *marker*, a reserved lease that records the hold. Both are written in one atomic edit, so the hold is
+//! never added twice, even after a crash.
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, path::Path};
 
@@ -172,12 +174,13 @@ fn read_contents(file: &File) -> Result<Contents, DatabaseError> {
     Ok(contents)
 }
 
-/// A later etcd may store revisions or leases in further places, which an edit would leave inconsistent.
+/// Fails if the database is from an unknown version of etcd. A later etcd may store revisions or leases in further places, which an
+/// edit would leave inconsistent.
 fn check_version(file: &File) -> Result<(), DatabaseError> {
     let database = Database::open(file)?;
     let meta = database.bucket(b"meta")?;
     let entry = meta.map(|meta| database.get(&meta, b"storageVersion"));
-    // etcd stores it since 3.6.
+    // etcd stores its version since 3.6, so a database without it is older.
     let Some(Entry { value, .. }) = entry.transpose()?.flatten() else {
         return Ok(());
     };
@@ -207,9 +210,10 @@ pub(super) fn for_each_lease(
         return Ok(());
     };
     database.for_each(&bucket, |entry| {
-        let (id, ttl) = decode_lease(&entry.key, &entry.value)
-            .filter(|_| !entry.is_bucket)
-            .ok_or(DatabaseError::Invalid("a lease is malformed"))?;
+        let (id, ttl) = match decode_lease(&entry.key, &entry.value) {
+            Some(lease) if !entry.is_bucket => lease,
+            Some(_) | None => return Err(DatabaseError::Invalid("a lease is malformed")),
+        };
         visit(id, ttl);
         Ok(())
     })
@@ -219,7 +223,10 @@ pub(super) fn for_each_lease(
 pub(super) fn decode_lease(key: &[u8], value: &[u8]) -> Option<(LeaseId, i64)> {
     let id = i64::from_be_bytes(key.try_into().ok()?);
     let lease = StoredLease::decode(value).ok()?;
-    (lease.id == id).then_some((LeaseId::new(id), lease.ttl))
+    if lease.id != id {
+        return None;
+    }
+    Some((LeaseId::new(id), lease.ttl))
 }
 
 pub(super) fn lease_entry(id: LeaseId, ttl: i64) -> Entry {
@@ -240,8 +247,10 @@ fn read_revision(database: &Database<'_>) -> Result<Revision, DatabaseError> {
         candidates.extend(database.get(&meta, b"finishedCompactRev")?.map(|e| e.value));
     }
     candidates.iter().try_fold(EMPTY_REVISION, |newest, key| {
-        let main = key.first_chunk().filter(|_| key.len() >= REVISION_BYTES);
-        let main = main.ok_or(DatabaseError::Invalid("a revision is too short"))?;
+        let main = match key.first_chunk::<8>() {
+            Some(main) if key.len() >= REVISION_BYTES => main,
+            Some(_) | None => return Err(DatabaseError::Invalid("a revision is too short")),
+        };
         Ok(newest.max(Revision::new(i64::from_be_bytes(*main))))
     })
 }

@@ -1,7 +1,8 @@
-//! The state file next to the snapshot, which lets an interrupted bootstrap resume.
+//! The files of a bootstrap, which creates a standby from a snapshot, and the state that lets an interrupted run resume.
 //!
-//! A step is recorded after it has completed. A temporary directory is recorded before it is
-//! created, so that the next run can remove it.
+//! For a snapshot `FILE`, the download goes to `FILE.part`, the state to `FILE.part.json`, and `FILE.lock` keeps other runs out. A
+//! step is recorded after it has completed. A temporary directory is recorded before it is created, so that the next run can remove
+//! it.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +29,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Phase {
     #[default]
     Downloading,
-    /// The checksum is verified, but the leases may not have the hold yet.
+    /// The checksum is verified, but the leases' TTLs may not have been extended yet.
     Downloaded,
     Ready,
 }
@@ -115,7 +116,7 @@ fn list_files(root: &Path, relative: &Path) -> io::Result<BTreeMap<PathBuf, File
 pub(super) struct Files {
     /// The snapshot, once it is ready to restore.
     pub(super) ready: PathBuf,
-    /// The snapshot until then.
+    /// The snapshot while it is being downloaded and edited.
     pub(super) partial: PathBuf,
     state: PathBuf,
     lock: File,
@@ -139,7 +140,7 @@ impl Files {
         }
     }
 
-    /// Duplicates the lock for a child process. It is released when both processes have ended.
+    /// Duplicates the lock for a child process. The lock is released when both processes have ended.
     pub(super) fn share_lock(&self) -> Result<File> {
         self.lock.try_clone().map_err(io_error(&self.ready))
     }

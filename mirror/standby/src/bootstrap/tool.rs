@@ -1,4 +1,7 @@
-//! Finds and runs etcd's restore tool: `etcdutl`, or `etcdctl` up to 3.5.
+//! Finds and runs the tool that turns a snapshot into a member's data directory: `etcdutl`, or `etcdctl` up to etcd 3.5.
+//!
+//! A bootstrap uses etcd's own tool for that step. The tool must not be older than the etcd of the home, whose snapshot it
+//! restores.
 
 use std::{
     fs::File,
@@ -13,7 +16,7 @@ use super::error::{BootstrapError, Result};
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Enough for 8 GiB, etcd's recommended maximum, at 10 MB/s.
+/// The timeout of a restore. Enough for 8 GiB, etcd's recommended maximum, at 10 MB/s.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 const OUTPUT_BYTES_MAX: usize = 2000;
@@ -34,14 +37,14 @@ impl Release {
 pub struct Tool {
     /// The executable.
     pub path: PathBuf,
-    /// Its version.
+    /// The tool's version.
     pub version: String,
-    /// Set if it is more than one minor version newer than the home.
+    /// A warning, if the tool is more than one minor version newer than the home.
     pub warning: Option<String>,
 }
 
 impl Tool {
-    /// Checks the tool at `path`, or searches `PATH` and the package for one that suits the home's version.
+    /// Checks the tool at `path`. Without a path, searches `PATH` and Meridian's package for a tool that suits the home's version.
     pub async fn find(path: Option<&Path>, home_version: &str) -> Result<Self, BootstrapError> {
         let home = Release::of(home_version);
         let candidates: Vec<PathBuf> = match path {
@@ -81,11 +84,11 @@ impl Tool {
     }
 }
 
-/// Returns the `etcd`, `etcdutl` or `etcdctl` that was installed with this program: for `PREFIX/bin/meridian`, the one in
+/// Returns the `etcd`, `etcdutl` or `etcdctl` that was installed with this program. For `PREFIX/bin/meridian`, it is in
 /// `PREFIX/lib/meridian`.
 pub fn bundled_program(name: &str) -> Option<PathBuf> {
     let own = std::env::current_exe().ok()?;
-    // Beside any other directory, such as /tmp/downloads, somebody else could create `lib`.
+    // Trust only a directory named `bin`. Next to any other directory, such as /tmp/downloads, another user could create `lib`.
     let prefix = own.parent().filter(|dir| dir.ends_with("bin"))?.parent()?;
     Some(prefix.join("lib/meridian").join(name)).filter(|path| path.is_file())
 }
@@ -98,7 +101,7 @@ pub(super) fn tool_names(home_version: &str) -> [&'static str; 2] {
     }
 }
 
-/// Returns the tools of [`tool_names`], and the package's `etcdutl` directly after the one in `PATH`.
+/// Returns the tools of [`tool_names`]. The package's `etcdutl` comes directly after the `etcdutl` in `PATH`.
 fn default_tools(home_version: &str, mut bundled: Option<PathBuf>) -> Vec<PathBuf> {
     let mut tools = Vec::new();
     for name in tool_names(home_version) {

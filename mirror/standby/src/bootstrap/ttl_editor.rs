@@ -1,7 +1,10 @@
-//! Changes the TTLs in a snapshot while it is being downloaded. The snapshot keeps its size and is not stored.
+//! Changes the TTLs of leases in an etcd snapshot while the snapshot streams through, without storing it.
 //!
-//! A file's pages come in no useful order, so each is judged alone. An entry is a lease if its key is the id in its
-//! value. Free pages with former leases are edited too, which does no harm.
+//! A site's etcd holds leases with TTLs of decades. The hub uses this editor to give a client's backup the original TTLs. The
+//! snapshot keeps its size, and gets a new checksum.
+//!
+//! The pages of a database file come in no useful order, so the editor cannot follow the tree and examines each page by itself. An
+//! entry counts as a lease if its key equals the id in its value. Free pages with former leases are edited too, which does no harm.
 
 use aws_lc_rs::digest::{self, SHA256};
 use meridian_keyspace::LeaseId;
@@ -11,8 +14,10 @@ use super::{
     snapshot::{LEASE_BUCKET, decode_lease},
 };
 
-/// A few leases lie in the root page. That can continue in one more page, because bbolt does not split up to four
-/// entries, and an inline bucket takes at most a quarter of a page.
+/// The number of pages that are examined together.
+///
+/// If there are only a few leases, bbolt stores them inline in the root page, which can overflow into a second page. It needs no
+/// third page, because bbolt leaves at most four entries unsplit, and an inline bucket takes at most a quarter of a page.
 const WINDOW_PAGES: usize = 2;
 
 // The bytes that begin the fields of `leasepb.Lease`. etcd writes them in this order.
@@ -20,7 +25,7 @@ const ID: u8 = 0x08;
 const TTL: u8 = 0x10;
 const REMAINING_TTL: u8 = 0x18;
 
-/// Set in each byte of a Protobuf number but the last.
+/// The bit that is set in each byte of a Protobuf number except the last.
 const CONTINUES: u8 = 0x80;
 
 /// Edits one snapshot. It holds at most two pages between calls.
@@ -46,10 +51,10 @@ impl Default for TtlEditor {
 }
 
 impl TtlEditor {
-    /// Takes the next bytes of the database, and returns the next edited ones. If they are the last, it returns the rest.
+    /// Takes the next bytes of the database, and returns the next edited bytes. With `is_last`, it returns all that remain.
     ///
-    /// `new_ttl` gets a lease and its TTL in seconds, and returns `None` to keep that. So does a TTL whose encoding
-    /// would be longer. Fails if the bytes are not a database.
+    /// `new_ttl` gets a lease and its TTL in seconds, and returns the new TTL, or `None` to keep the old TTL. The old TTL also
+    /// stays if the new TTL has a longer encoding. Fails if the bytes are not a database.
     pub fn edit(
         &mut self,
         bytes: &[u8],
@@ -86,8 +91,8 @@ impl TtlEditor {
         self.held.len() as u64
     }
 
-    /// Takes the checksum that follows the database, and returns that of the edited one. Fails if it is wrong, so that
-    /// a damaged snapshot does not get a valid checksum.
+    /// Takes the checksum that follows the database, and returns the checksum of the edited database. Fails if the original
+    /// checksum is wrong, so that a damaged snapshot does not get a valid checksum.
     pub fn finish(self, checksum: &[u8]) -> Result<Vec<u8>, DatabaseError> {
         if self.received.finish().as_ref() != checksum {
             return Err(DatabaseError::Invalid("its checksum is wrong"));
@@ -106,8 +111,8 @@ fn edit_page(bytes: &mut [u8], id: u64, new_ttl: &impl Fn(LeaseId, i64) -> Optio
     }
 }
 
-/// Overwrites the TTL of an encoded lease, and its remaining TTL with zero, which means all of it. Each number keeps
-/// its length, because Protobuf accepts leading zeros.
+/// Overwrites the TTL of an encoded lease. Also sets its remaining TTL to zero, which etcd reads as the full TTL. Each number keeps
+/// its length in bytes, because Protobuf accepts leading zeros.
 fn set_ttl(mut lease: &mut [u8], ttl: i64) {
     while let [field @ (ID | TTL | REMAINING_TTL), rest @ ..] = lease
         && let Some(last) = rest.iter().position(|byte| byte & CONTINUES == 0)

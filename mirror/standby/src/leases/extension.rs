@@ -1,14 +1,19 @@
-//! The TTLs that a site's etcd holds. They are so long that etcd never expires the lease; the home's hub does
-//! (decision 0019).
+//! Converts between a lease's TTL as clients see it, and the *extended* TTL that a site's etcd holds (decision 0019).
+//!
+//! A lease must never expire by itself on a standby, and etcd cannot change a TTL when that standby becomes the home. So the etcd
+//! of every site holds TTLs that are so long that it never expires a lease, and the home's hub revokes expired leases instead. The
+//! number itself shows that a TTL is extended, so no other state is needed.
 
-/// Added to a TTL: 47 years. etcd measures an expiry up to the year 2157 on its monotonic clock.
+/// The time that is added to a TTL: 47 years. The expiry stays before the year 2157, up to which etcd measures it on its monotonic
+/// clock.
 pub const EXTENSION_S: i64 = 1_500_000_000;
 
 /// The longest TTL that is extended: 15 years.
 pub const EXTENDED_MAX_S: i64 = 500_000_000;
 
-/// Returns the TTL that a site's etcd holds for a lease of `ttl` seconds. A lease that practically never expires is
-/// not extended, and is limited to 47 years, so that it cannot be mistaken for an extended one.
+/// Returns the TTL that a site's etcd holds for a lease of `ttl` seconds.
+///
+/// A TTL above [`EXTENDED_MAX_S`] is not extended. It is limited to 47 years, so that it cannot be mistaken for an extended TTL.
 pub fn extend(ttl: i64) -> i64 {
     match ttl {
         ..=EXTENDED_MAX_S => ttl.max(1) + EXTENSION_S,
@@ -16,8 +21,9 @@ pub fn extend(ttl: i64) -> i64 {
     }
 }
 
-/// Returns the TTL to grant where leases are not extended. One that would be mistaken for an extended TTL, and end
-/// 47 years early, is limited to 47 years.
+/// Returns the TTL to grant in a cluster whose leases are not extended.
+///
+/// A TTL that looks like an extended TTL would later make the lease end 47 years early, so such a TTL is limited to 47 years.
 pub fn unextended(ttl: i64) -> i64 {
     original(ttl).map_or(ttl, |_| EXTENSION_S)
 }

@@ -1,4 +1,12 @@
-//! The state on a standby that describes its leases: the hold, TTL overrides, and promotions.
+//! How a standby records the facts that are needed to restore its leases' original TTLs.
+//!
+//! - The *hold* is extra TTL that each lease gets on a standby, so that it does not expire while the mirror is down.
+//! - The *marker* is a lease with a reserved id, whose TTL encodes the hold.
+//! - An *override* is a lease whose TTL encodes the correct TTL of another lease (see [`override_id`]).
+//! - The *promotion key* records the progress of a promotion, which removes the hold from all leases.
+//!
+//! The marker and the overrides are leases without keys, because granting a lease creates no revision. A key would create a
+//! revision that the home does not have.
 
 use std::time::Duration;
 
@@ -73,7 +81,8 @@ pub fn standby_ttl(granted: i64, hold: Hold) -> i64 {
 
 /// The inverse of [`standby_ttl`]. Returns `None` for a lease that was granted without the hold.
 pub(crate) fn original_ttl(granted: i64, hold: Hold) -> Option<i64> {
-    (granted > hold.0).then(|| granted - hold.0)
+    let has_hold = granted > hold.0;
+    has_hold.then(|| granted - hold.0)
 }
 
 /// Returns the TTL of the marker lease that records `hold`.
@@ -129,13 +138,15 @@ pub fn override_id(id: LeaseId) -> LeaseId {
 
 /// Returns the TTL stored in an override lease, or `None` for an ordinary lease.
 pub fn override_ttl(granted: i64) -> Option<i64> {
-    (granted > OVERRIDE_BASE_S).then(|| granted - OVERRIDE_BASE_S)
+    let is_override = granted > OVERRIDE_BASE_S;
+    is_override.then(|| granted - OVERRIDE_BASE_S)
 }
 
 /// The value of a promotion key.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PromotionState {
-    /// A snapshot or a mirror can copy the key to another cluster, where it must have no effect.
+    /// The cluster in which the promotion runs. A snapshot or a mirror can copy the key to another cluster, where it must have no
+    /// effect.
     pub(crate) cluster_id: u64,
     pub(crate) hold_s: i64,
     pub(crate) stage: Stage,

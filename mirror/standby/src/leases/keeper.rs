@@ -1,5 +1,17 @@
-//! Grants, renews and revokes the standby's leases. None of this may create a revision, so the
-//! keeper never revokes a lease that has keys.
+//! [`LeaseKeeper`]: grants, renews and revokes the standby's copies of the home's etcd leases.
+//!
+//! The home's log shows which lease a key has, but contains neither grants nor revocations. The keeper fills that gap:
+//!
+//! 1. Before the mirror writes a key with a lease, it calls [`LeaseKeeper::ensure`]. The keeper reads the TTL at the home, and
+//!    grants the lease with that TTL plus the *hold*, extra time that covers an outage of the mirror.
+//! 2. One background loop renews the leases.
+//! 3. Another loop compares them with the home's list, to find new leases without keys, and leases that have ended.
+//! 4. Between its writes, the mirror calls [`LeaseKeeper::sweep`], which revokes the ended leases.
+//!
+//! None of this may create a revision on the standby. So the keeper never revokes a lease that has keys: the deletion of those keys
+//! must arrive through the log.
+//!
+//! The *marker*, a reserved lease, records the hold. A promotion of the standby revokes the marker, and the keeper then stops.
 
 use std::{
     collections::BTreeSet,
@@ -60,7 +72,8 @@ const SYNC_FAILURES_BEFORE_WARNING: u32 = 8;
 const CONCURRENT_LOOKUPS: usize = 128;
 const CONCURRENT_CALLS: usize = 32;
 
-/// The replay waits for its leases, and a home drops a standby that stalls. So a whole batch needs one round trip.
+/// The replay waits for its leases, and the home gives up a standby that stalls. This limit is high enough that a whole batch of
+/// revisions needs only one round trip.
 const CONCURRENT_REPLAY_GRANTS: usize = 512;
 const CONFIRMATIONS_PER_SYNC: usize = 4096;
 
@@ -83,8 +96,8 @@ const MARKER_MISSES_MAX: u32 = 3;
 /// What the keeper may do on the standby.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// The standby has not been checked yet, and may be the wrong cluster. Leases are renewed only
-    /// if it has a parity marker.
+    /// The standby has not been checked yet, and may be the wrong cluster. Leases are renewed only if it has the marker of a parity
+    /// standby.
     Unchecked,
     /// The standby has passed the mirror's checks.
     Checked,
@@ -95,9 +108,9 @@ enum Access {
 /// Where the keeper has found a lease that the standby lacks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FoundIn {
-    /// A key needs the lease, even if it has ended since.
+    /// In the log. A key needs the lease, so it is granted even if it has ended at the home since.
     Log,
-    /// The lease must not come back if it has ended since.
+    /// In the home's list of leases. The lease is not granted if it has ended since.
     List,
 }
 
@@ -110,13 +123,14 @@ pub struct LeaseKeeper {
     /// The prefixes that a logical mirror writes to, ASCII-escaped.
     targets: Mutex<Vec<String>>,
     configured_hold: Hold,
-    /// The marker's hold, which takes precedence. A new bootstrap of the standby can change it.
+    /// The hold that the marker records, which takes precedence over `configured_hold`. A new bootstrap of the standby can change
+    /// it.
     hold: OnceCell<Mutex<Hold>>,
     table: Mutex<LeaseTable>,
     access: Mutex<Access>,
-    /// Makes grants wait while [`Self::sweep`] revokes ended leases. Otherwise a grant could find
-    /// that a lease exists just before the sweep revokes it. The replay waits for the sweep, so nothing may hold this
-    /// for a whole list of leases.
+    /// Makes grants wait while [`Self::sweep`] revokes ended leases. Otherwise a grant could find that a lease exists just before
+    /// the sweep revokes it. The replay waits for the sweep, so no task may hold this lock while it works through a whole list of
+    /// leases.
     sweep_lock: RwLock<()>,
     /// The replay locks this exclusively while it writes, so that [`Self::apply_change`] never
     /// revokes a lease to which a key is being attached.
@@ -159,7 +173,7 @@ impl LeaseKeeper {
         keeper
     }
 
-    /// Reports that the standby is a valid copy of the home.
+    /// Tells the keeper that the standby is a valid copy of the home, which allows it to grant leases.
     pub fn mark_checked(&self) {
         *self.access.lock() = Access::Checked;
     }
@@ -179,7 +193,7 @@ impl LeaseKeeper {
         self.table.lock().clear_foreign();
     }
 
-    /// Reports that other clients write to the standby, so that new leases there may be theirs.
+    /// Tells the keeper that other clients write to the standby, so that it does not adopt their leases.
     pub fn mark_diverged(&self) {
         *self.access.lock() = Access::Diverged;
     }
@@ -196,7 +210,7 @@ impl LeaseKeeper {
         self.grant_missing(ids, FoundIn::Log).await
     }
 
-    /// Grants all of the home's leases, and revokes those that have ended. `position` is the standby's.
+    /// Grants all of the home's leases, and revokes the leases that have ended. `position` follows the standby's revision.
     pub(crate) async fn copy_all(
         &self,
         mut position: watch::Receiver<Revision>,
@@ -204,7 +218,7 @@ impl LeaseKeeper {
         if self.access() != Access::Checked {
             return Err(unavailable("the standby has not been checked yet"));
         }
-        // A new mirror would otherwise read the TTL of every lease from the home.
+        // Adopt the standby's existing leases first. A new mirror would otherwise read the TTL of every lease from the home.
         for id in self.list_standby().await? {
             self.adopt(id);
         }
@@ -305,11 +319,13 @@ impl LeaseKeeper {
         }
     }
 
-    /// A parity mirror copies the home's [`LOGICAL_MARKER`] like any other lease.
+    /// Whether `id` is a marker that must not be copied. A parity mirror copies the home's [`LOGICAL_MARKER`] like any other lease.
     fn is_marker(&self, id: LeaseId) -> bool {
         id == MARKER || id == self.marker()
     }
 
+    /// Returns the hold that the standby's marker records. Grants the marker if there is none, and fails if the standby was
+    /// promoted.
     async fn effective_hold(&self) -> Result<Hold, CallError> {
         if self.was_promoted() {
             return Err(self.stop_for_promotion());
@@ -359,6 +375,7 @@ impl LeaseKeeper {
         }
     }
 
+    /// Renews the marker. If it is missing several times in a row, concludes that the standby was promoted.
     async fn check_marker(&self, misses: &mut u32) -> Result<(), CallError> {
         // Logical mirrors share their marker, so it can outlive this mirror's promotion.
         if let Some(name) = &self.logical_name {
@@ -466,11 +483,11 @@ impl LeaseKeeper {
     async fn revoke_if_empty(&self, id: LeaseId) -> Result<bool, CallError> {
         let lease = self.standby.lease_time_to_live(id, true).await?;
         if lease.as_ref().is_some_and(|lease| !lease.keys.is_empty()) {
-            // The deletions of its keys are still to come in the log.
+            // The log has yet to deliver the deletions of the lease's keys.
             self.table.lock().confirm(id, false);
             return Ok(false);
         }
-        // Remove it first, because the revocation may succeed without a response.
+        // Remove the lease from the table first, because the revocation may succeed without a response.
         self.invalidate(id);
         Ok(lease.is_some() && self.standby.lease_revoke(id).await?)
     }
@@ -557,7 +574,7 @@ impl LeaseKeeper {
             };
             (round, failures) = ((round + 1) % SYNCS_PER_STANDBY_LIST, 0);
             backoff.reset();
-            // One slow comparison may only have waited for a connection.
+            // Use the shorter of the last two durations, because a single slow comparison may only have waited for a connection.
             let took = listing.min(mem::replace(&mut previous, listing));
             let delay = SYNC_INTERVAL.max(took * SYNC_IDLE_FACTOR);
             self.check_ttls().await;
@@ -606,7 +623,7 @@ impl LeaseKeeper {
         Ok(listing)
     }
 
-    /// Notes the leases that have ended, given the home's list at `revision`. Returns those that only the home has.
+    /// Records which leases have ended, given the home's list at `revision`. Returns the leases that only the home has.
     async fn find_ended(
         &self,
         revision: Revision,
@@ -683,7 +700,7 @@ impl LeaseKeeper {
         ids.for_each_concurrent(CONCURRENT_CALLS, check).await;
     }
 
-    /// Stores an override if a promotion would otherwise give the lease the wrong TTL.
+    /// Stores the lease's correct TTL in an override (see [`override_id`]), if a promotion would otherwise give it a wrong TTL.
     async fn update_override(&self, id: LeaseId) -> Result<(), CallError> {
         let standby = &self.standby;
         let hold = self.effective_hold().await?;
@@ -715,9 +732,11 @@ struct HomeHealth(Mutex<Option<time::Instant>>);
 impl HomeHealth {
     fn record<T>(&self, result: Result<T, CallError>) -> Result<T, CallError> {
         let mut since = self.0.lock();
-        *since = result
-            .is_err()
-            .then(|| since.unwrap_or_else(time::Instant::now));
+        *since = if result.is_err() {
+            Some(since.unwrap_or_else(time::Instant::now))
+        } else {
+            None
+        };
         result
     }
 
@@ -745,7 +764,7 @@ async fn granted_ttl(cluster: &Cluster, id: LeaseId) -> Result<Option<i64>, Call
     Ok(lease.map(|lease| lease.granted_ttl))
 }
 
-/// Jitter spreads out the renewals of leases that were granted together.
+/// Returns when to renew a lease next. Jitter spreads out the renewals of leases that were granted together.
 fn next_renewal(ttl: i64, hold: Hold) -> Instant {
     Instant::now() + renew_interval(ttl, hold).mul_f64(1.0 - fastrand::f64() / 4.0)
 }

@@ -1,4 +1,7 @@
-//! Lists and renews leases in bulk.
+//! Lists and renews many etcd leases at once.
+//!
+//! A mirror uses these functions to keep the leases on its standby alive. A promotion and a move of the home use them so that no
+//! lease expires while clients cannot renew it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +12,7 @@ use meridian_keyspace::{LeaseId, Revision};
 use super::hold::MARKER;
 use crate::retry::{call_within, unavailable};
 
-/// Renewals per stream. A follower forwards each to the leader, in about a millisecond.
+/// The number of renewals per keepalive stream. A follower forwards each renewal to the leader, which takes about a millisecond.
 pub(super) const RENEW_BATCH: usize = 256;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(8);
 const CONCURRENT_BATCHES: usize = 8;
@@ -18,7 +21,7 @@ const CONCURRENT_BATCHES: usize = 8;
 /// members, even if a few lag.
 const LIST_ATTEMPTS: usize = 12;
 
-/// Renews all leases except the marker. Returns the id and TTL of each.
+/// Renews all leases except the marker, the reserved lease that identifies a standby. Returns the id and TTL of each.
 pub async fn renew_all(cluster: &Cluster) -> Result<Vec<(LeaseId, i64)>, CallError> {
     let revision = cluster.read_index().await?.revision;
     let mut ids = list_since(revision, || cluster.leases()).await?;

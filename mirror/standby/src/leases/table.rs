@@ -1,4 +1,11 @@
-//! The renewal schedule of the standby's leases, and which of them have ended at the home.
+//! The bookkeeping of the lease keeper, which maintains the standby's copies of the home's leases. It has no I/O.
+//!
+//! The table schedules each lease's next renewal, and tracks which leases have ended at the home. A lease may be revoked on the
+//! standby only after three steps:
+//!
+//! 1. It is missing from the home's list of leases.
+//! 2. A lookup at the home confirms that, because the list may have come from a member that lags.
+//! 3. The standby has reached the list's revision, so the log has deleted the lease's keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -35,7 +42,7 @@ pub(super) struct LeaseTable {
 /// A lease that is missing from the home's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct EndedLease {
-    /// The revision of the first list without it.
+    /// The revision of the first list that lacked the lease.
     revision: Revision,
     /// Whether the home's leader has confirmed the end. The list may have been stale.
     is_confirmed: bool,
@@ -78,8 +85,8 @@ impl LeaseTable {
         self.unverified.push_back(id);
     }
 
-    /// Returns the next leases whose TTL to compare with the home's. Routine checks come in small
-    /// batches, to keep the WAN traffic low.
+    /// Returns the next leases whose TTL should be compared with the home's. Routine checks come in small batches, to keep the WAN
+    /// traffic low.
     pub(super) fn take_ttl_checks(&mut self) -> Vec<LeaseId> {
         if self.recheck.is_empty() {
             self.recheck.extend(self.next_renewal.keys());
@@ -179,7 +186,9 @@ impl LeaseTable {
     }
 }
 
-/// Returns the maximum time between renewals. The remaining TTL must never fall below the hold.
+/// Returns the longest time between renewals of a lease whose TTL on the standby is `ttl`.
+///
+/// The remaining TTL must never fall below the hold, because the lease must survive a mirror outage of that length.
 pub(super) fn renew_interval(ttl: i64, hold: Hold) -> Duration {
     let seconds = |s: i64| Duration::from_secs(s.max(0).unsigned_abs());
     let quarter = seconds(ttl) / 4;

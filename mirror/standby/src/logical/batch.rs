@@ -1,6 +1,8 @@
-//! Combines revisions into batches that contain only the last write of each key.
+//! Combines the home's revisions into the transactions of a logical mirror, which copies prefixes without their revision numbers.
 //!
-//! A batch consists of whole revisions. Only a revision that exceeds one request is split.
+//! A batch contains only the last write of each key, because etcd rejects a transaction that writes a key twice. A batch consists
+//! of whole revisions, so readers of the standby see only states that the home has had. The exception is a revision that exceeds
+//! one request, which is split.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -24,7 +26,7 @@ const REQUEST_BYTES: usize = 1536 * 1024;
 /// Space for the checkpoint with its escaped rules, and for the raft and gRPC envelopes.
 const REQUEST_RESERVE: usize = 48 * 1024;
 
-/// etcd 3.4 and 3.6 had their best throughput at this size, with about 20 ms per transaction.
+/// The most operations per transaction. etcd 3.4 and 3.6 had their best throughput at this size, with about 20 ms per transaction.
 const BATCH_OPS: usize = 2048;
 
 /// Limits on the size of one transaction.
@@ -179,7 +181,8 @@ impl<'a> Batcher<'a> {
         let batch = &mut self.batch;
         let limits = self.limits;
         while let Some((commit, ops)) = self.queue.front_mut() {
-            // More operations do not fit anyway, and adding them up for each part would take quadratic time.
+            // Count at most `limits.ops` operations. More do not fit anyway, and adding them all up for each part would take
+            // quadratic time.
             let counted = ops.iter().take(limits.ops);
             let bytes = batch.bytes + counted.map(|(op, _)| op.bytes()).sum::<usize>();
             let is_first = batch.ops.is_empty();

@@ -1,4 +1,7 @@
-//! The position of a logical mirror, stored on the standby as JSON.
+//! The checkpoint: the position of a logical mirror, which copies selected prefixes into a cluster with its own revisions.
+//!
+//! That cluster's revision does not show how far the copy is. So the mirror stores the home's revision as JSON in a reserved key,
+//! and updates it in the same transaction as the keys. After a restart, the mirror continues exactly there.
 
 use std::time::Duration;
 
@@ -44,7 +47,8 @@ pub struct Checkpoint {
     pub rules: Vec<String>,
     /// The prefixes written to, as text.
     pub targets: Vec<String>,
-    /// How other mirrors' writes reach the keys that this one reads. The next mirror in a chain uses it to find a loop.
+    /// The chains of other mirrors that write to the keys that this mirror reads. The next mirror in a chain uses them to detect a
+    /// loop.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream: Vec<Flow>,
     /// The home's cluster id, hexadecimal.
@@ -59,7 +63,7 @@ pub struct Checkpoint {
     /// symptom, for the error message. No mirror continues from such a checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
-    /// A random id of the mirror process that wrote this.
+    /// A random id of the mirror process that wrote this checkpoint.
     pub writer: String,
     /// Counts that writer's transactions.
     #[serde(default)]
@@ -127,7 +131,7 @@ impl Checkpoint {
     }
 }
 
-/// All revisions up to `revision`, and the first `part` mirrored operations of the next.
+/// How much of the log is applied: all revisions up to `revision`, and the first `part` mirrored operations of the next revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     pub(super) revision: Revision,

@@ -1,5 +1,12 @@
-//! The configuration of a logical mirror, and the read-only checks that decide whether it may
-//! write.
+//! The configuration of a logical mirror, and the read-only checks that decide whether it may write.
+//!
+//! A logical mirror copies selected prefixes of the home into another cluster, and stores its position there in a *checkpoint*. It
+//! deletes any key under its targets that the home lacks, so a wrong source could destroy data. It therefore stops with a
+//! [`LogicalError`] if:
+//!
+//! - the home is another cluster than before, or has lost revisions without a failover,
+//! - the rules have changed, or the targets overlap those of another mirror,
+//! - the standby is the home itself, or the copy was promoted for use by clients.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +34,7 @@ use crate::{
     status::tracker::{State, StatusTracker},
 };
 
-/// How long batches stay small after the standby has rejected one as too large.
+/// How long batches stay small after the standby has rejected a batch as too large.
 const BATCH_GROWTH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How long to wait for one revision from the log. A revision never arrives if a compaction has
@@ -162,7 +169,7 @@ impl LogicalError {
     }
 }
 
-/// Why a session ended.
+/// Why a session, one attempt to copy and follow the home, has ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Stop {
     #[error(transparent)]
@@ -197,6 +204,7 @@ pub(super) enum History {
     Lost(String),
 }
 
+/// What all parts of one logical mirror share.
 pub(super) struct Context {
     pub(super) config: LogicalConfig,
     pub(super) source: Source,
@@ -302,8 +310,8 @@ impl Context {
         Ok(())
     }
 
-    /// Checks that this mirror may continue from `stored`. Also returns a fresh header from the home:
-    /// a running mirror may have advanced the checkpoint past the revision in an older header.
+    /// Checks that this mirror may continue from the `stored` checkpoint. Also returns a fresh header from the home, because a
+    /// running mirror may have advanced the checkpoint past the revision in an older header.
     pub(super) async fn validate(
         &self,
         stored: Option<Record>,
@@ -376,7 +384,9 @@ impl Context {
         LogicalError::HomeChanged { name, change }
     }
 
-    /// Returns the configured hold, or the standby's effective hold if that is shorter.
+    /// Returns the age from which a checkpoint needs a new copy, because leases may have expired on the standby.
+    ///
+    /// That is the hold, the extra TTL of the copied leases: the configured hold, or the standby's actual hold if that is shorter.
     pub(super) async fn max_checkpoint_age(&self) -> Duration {
         let call = || current_logical_hold(&self.standby);
         let hold = self.retry(Phase::Copying, 0, call).await;
@@ -459,6 +469,7 @@ fn is_implausible(copied: Revision, current: Revision) -> bool {
     jump < 0 || (copied > EMPTY_REVISION && jump >= REVISION_JUMP_MAX)
 }
 
+/// Returns the mirror's state after a failed call to the standby, and the message for the operator.
 pub(super) fn describe_failure(error: &CallError, request_bytes: usize) -> (State, String) {
     let message = &error.message;
     let reason = match Failure::of(error) {

@@ -1,4 +1,8 @@
-//! Makes the standby equal to a snapshot of the home, by writing only the differences.
+//! The full copy of a logical mirror: makes the mirrored prefixes on the standby equal to a snapshot of the home.
+//!
+//! The mirror copies when it first starts, and whenever it cannot continue from its checkpoint, the position that it has stored. It
+//! reads both sides in key order and writes only the differences, so watchers on the standby see no event for an unchanged key.
+//! [`dry_run`] makes the same comparison without writing.
 
 use std::{
     collections::VecDeque,
@@ -95,7 +99,7 @@ fn merge_with_standby<'a>(context: &'a Context, home: Pages<'a, LogError>) -> Me
     let standby = stream::unfold(start, move |(mut ranges, mut limit)| async move {
         let range = ranges.pop_front()?;
         let RangePage { records, more, .. } = context.read_page(range.clone(), limit).await;
-        if let Some(last) = records.last().filter(|_| more) {
+        if more && let Some(last) = records.last() {
             let after = [last.key(), &[0]].concat();
             ranges.push_front(KeyRange::from_wire(&after, range.to_wire().1));
             let bytes: usize = records.iter().map(|record| record.encoded().len()).sum();
@@ -106,7 +110,7 @@ fn merge_with_standby<'a>(context: &'a Context, home: Pages<'a, LogError>) -> Me
     Merge::new(home, standby.boxed(), |side, key| rules.home_key(side, key))
 }
 
-/// Returns the write that gives the standby's key the home's value and lease, if one is needed.
+/// Returns the write that gives the standby's key the home's value and lease, or `None` if the key already has them.
 fn repair_op(rules: &Rules, pair: &Pair) -> Option<WriteOp> {
     let [home, standby] = [&pair.home, &pair.standby].map(|record| {
         record
@@ -129,7 +133,7 @@ fn repair_op(rules: &Rules, pair: &Pair) -> Option<WriteOp> {
 pub struct AffectedKeys {
     /// The number of keys.
     pub count: u64,
-    /// The first few, by their names on the standby.
+    /// The first few keys, by their names on the standby.
     pub first: Vec<String>,
 }
 
@@ -138,9 +142,9 @@ pub struct AffectedKeys {
 pub struct DryRun {
     /// The home's revision that was compared.
     pub home_revision: i64,
-    /// The revision from which it would follow the log, or `None` if it would copy first.
+    /// The revision from which the mirror would follow the log, or `None` if it would copy first.
     pub follows_from: Option<i64>,
-    /// Why it would refuse to start.
+    /// Why the mirror would refuse to start.
     pub refused: Option<String>,
     /// The number of keys that are already equal.
     pub equal: u64,
@@ -195,6 +199,7 @@ async fn preview(context: &Context) -> Result<DryRun, Stop> {
     Ok(report)
 }
 
+/// Returns the revision from which the mirror would follow the log, or `None` if it would copy first.
 async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
     let home = context.home_header().await?;
     let stored = context.read_checkpoint(Some(&home)).await?;
@@ -209,7 +214,8 @@ async fn resume_revision(context: &Context) -> Result<Option<i64>, Stop> {
         Ok(History::Intact) | Err(_) => {}
     }
     let copy_reason = checkpoint.copy_reason(context.max_checkpoint_age().await);
-    Ok(copy_reason
-        .is_none()
-        .then_some(checkpoint.home_revision + 1))
+    if copy_reason.is_some() {
+        return Ok(None);
+    }
+    Ok(Some(checkpoint.home_revision + 1))
 }

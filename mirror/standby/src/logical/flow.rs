@@ -1,4 +1,8 @@
-//! Follows prefixes through chains of logical mirrors, to find the chains that lead back to their start.
+//! Computes where chains of logical mirrors copy a prefix, in order to find chains that lead back to their start. It has no I/O.
+//!
+//! A logical mirror copies prefixes from one cluster to another, and can rename them. If its writes came back to the keys that it
+//! reads, the mirrors would copy each other's writes forever. A [`Flow`] describes one rule or a chain of rules, and `loops` uses
+//! [`find_loop`] to refuse such a setup.
 //!
 //! All prefixes are ASCII-escaped, as in a checkpoint.
 
@@ -19,7 +23,7 @@ pub struct Flow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hop {
     pub(super) name: String,
-    /// The id of the cluster that it reads, hexadecimal.
+    /// The id of the cluster that the mirror reads, in hexadecimal.
     pub(super) home: String,
 }
 
@@ -50,7 +54,7 @@ impl Flow {
         }
     }
 
-    /// Returns the flow of the keys that pass this flow and then `next`, if there are any.
+    /// Returns the flow of the keys that pass this flow and then `next`, or `None` if no key passes both.
     pub(super) fn then(&self, next: &Self) -> Option<Self> {
         let shared = std::cmp::max_by_key(&self.to, &next.from, |prefix| prefix.len());
         let from = self.from.clone() + shared.strip_prefix(&self.to)?;
@@ -66,21 +70,23 @@ impl Flow {
     }
 }
 
-/// Returns the `excluded` prefixes under `prefix`, without it. Returns `None` if one covers all of `prefix`.
+/// Returns the `excluded` prefixes that lie under `prefix`, with `prefix` stripped. Returns `None` if an exclusion covers all of
+/// `prefix`.
 fn relative_to(prefix: &str, excluded: impl Iterator<Item = String>) -> Option<Vec<String>> {
     let mut relative = Vec::new();
-    for one in excluded {
-        if prefix.starts_with(&one) {
+    for exclusion in excluded {
+        if prefix.starts_with(&exclusion) {
             return None;
         }
-        relative.extend(one.strip_prefix(prefix).map(str::to_owned));
+        relative.extend(exclusion.strip_prefix(prefix).map(str::to_owned));
     }
     Some(relative)
 }
 
-/// Returns a flow of `back` through which one of a mirror's `rules` would read its own writes.
+/// Returns a flow in `back` that closes a loop. `rules` are one mirror's own flows, and `back` are the flows from its standby to
+/// its home.
 pub(super) fn find_loop<'a>(rules: &[Flow], back: &'a [Flow]) -> Option<&'a Flow> {
-    // For each rule: the rules that read its writes, and through which flow.
+    // For each rule, find the rules that read its writes, and the flow through which those writes return.
     let mut readers = vec![std::collections::BTreeMap::new(); rules.len()];
     for (rule, readers) in rules.iter().zip(&mut readers) {
         for flow in back {
@@ -133,9 +139,9 @@ mod tests {
             ("a/ -> a/, not a/b/", "a/b/ -> a/b/", false),
             (" -> us/, not eu/", " -> eu/, not us/", false),
         ] {
-            for [one, other] in [[there, back], [back, there]] {
-                let found = find_loop(&flows(one), &flows(other)).is_some();
-                assert_eq!(found, is_loop, "[{one}] and [{other}]");
+            for [own, opposite] in [[there, back], [back, there]] {
+                let found = find_loop(&flows(own), &flows(opposite)).is_some();
+                assert_eq!(found, is_loop, "[{own}] and [{opposite}]");
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Stops a mirror whose writes would return to it through other mirrors.
+//! Stops a logical mirror whose writes would return to it through other mirrors, which would copy them in a circle forever.
 //!
-//! The mirrors that write to the home have their checkpoints there. Each checkpoint also lists the flows that reach
-//! that mirror, so a mirror finds a ring of any length without a connection to the other clusters.
+//! A mirror stores its rules in a *checkpoint* in the cluster that it writes to. So a mirror can read, in its own home, the
+//! checkpoints of all mirrors that write to that home. Each checkpoint also lists the *flows* (chains of rules) that reach that
+//! mirror. A mirror therefore finds a ring of any length without a connection to the other clusters.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::{
     reserved,
 };
 
-/// Time for the other mirrors of a ring to pass on a new flow. Each needs up to a second.
+/// The time for the other mirrors of a ring to pass on a new flow. Each mirror needs up to a second.
 pub(super) const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 
 /// Limits [`Checkpoint::upstream`], because every transaction stores it.
@@ -95,7 +96,8 @@ pub(super) async fn check(context: &Context) -> Result<Vec<Flow>, Stop> {
 
 /// Fails if the home is a parity standby of this mirror's standby, and the mirror would read its own writes there.
 ///
-/// `claimed` is the standby's revision that has just stored the checkpoint. Such a home repeats that revision.
+/// A parity mirror has no checkpoint, so it is detected by its effect. `claimed` is the standby's revision that has just stored
+/// this mirror's checkpoint. A home that is such a parity standby gets that same revision.
 pub(super) async fn check_parity(context: &Context, claimed: Revision) -> Result<(), Stop> {
     let (header, guard) = context
         .source
@@ -130,7 +132,7 @@ fn own_flows(context: &Context, own: &Hop) -> Vec<Flow> {
     Flow::of_rules(own, &rules.describe(), &rules.targets())
 }
 
-/// Returns the flows that end in `home`. A stopped mirror counts, unless its copy was promoted.
+/// Returns the flows that end in `home`. A stopped mirror counts too, unless its copy was promoted for use by clients.
 async fn read_inbound(home: &Cluster) -> Result<Vec<Flow>, CallError> {
     let prefix = reserved::checkpoint("");
     let mut read = RangeRead::of(KeyRange::prefix(&prefix));

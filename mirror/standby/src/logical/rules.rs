@@ -1,4 +1,8 @@
-//! Selects the mirrored keys and maps them to their names on the standby.
+//! The rules of a logical mirror: which keys of the home it copies, and what they are called on the standby.
+//!
+//! Neither the prefixes nor their targets may overlap. The mapping is therefore one to one, and keeps the order of the keys within
+//! a rule, which lets the mirror compare both clusters in a single pass. Meridian's own mirror keys and the topology record are
+//! never copied.
 
 use meridian_keyspace::KeyRange;
 
@@ -15,7 +19,7 @@ const RULES_BYTES_MAX: usize = 4096;
 pub struct Rule {
     /// The prefix on the home. Empty for all keys.
     pub prefix: Vec<u8>,
-    /// The prefix that replaces it on the standby, if any.
+    /// The prefix that replaces `prefix` on the standby, if any.
     pub to: Option<Vec<u8>>,
 }
 
@@ -67,8 +71,8 @@ impl Rules {
             if rule.target().starts_with(reserved::PREFIX) {
                 return Err(RulesError::Reserved(text(rule.target())));
             }
-            for other in &rules[..at] {
-                check_pair(other, rule)?;
+            for earlier in &rules[..at] {
+                check_pair(earlier, rule)?;
             }
         }
         Ok(Self { rules, exclude })
@@ -82,7 +86,7 @@ impl Rules {
         rules.chain(self.exclude.iter().map(excluded)).collect()
     }
 
-    /// Returns the target prefixes, ASCII-escaped. If one starts with another, so does its escaped form.
+    /// Returns the target prefixes, ASCII-escaped. Escaping preserves whether one prefix starts with another.
     pub fn targets(&self) -> Vec<String> {
         self.rules.iter().map(|rule| text(rule.target())).collect()
     }
@@ -94,7 +98,8 @@ impl Rules {
         }
         let rule = self.rules.iter().find(|r| key.starts_with(&r.prefix))?;
         let target = [rule.target(), &key[rule.prefix.len()..]].concat();
-        (!target.is_empty() && !reserved::is_cluster_local(&target)).then_some(target)
+        let is_allowed = !target.is_empty() && !reserved::is_cluster_local(&target);
+        is_allowed.then_some(target)
     }
 
     /// Returns the home's name for a key on `side`, if the key is mirrored.
@@ -125,23 +130,30 @@ fn check_size(rules: &[Rule], exclude: &[Vec<u8>]) -> Result<(), RulesError> {
         .chain(exclude.iter().map(Vec::len))
         .sum::<usize>();
     let fits = rules.len() <= RULES_MAX && exclude.len() <= RULES_MAX && bytes <= RULES_BYTES_MAX;
-    fits.then_some(()).ok_or(RulesError::TooMany)
+    if fits {
+        Ok(())
+    } else {
+        Err(RulesError::TooMany)
+    }
 }
 
-fn check_pair(one: &Rule, other: &Rule) -> Result<(), RulesError> {
-    if overlap(&one.prefix, &other.prefix) {
-        return Err(RulesError::Overlap(text(&one.prefix), text(&other.prefix)));
+fn check_pair(first: &Rule, second: &Rule) -> Result<(), RulesError> {
+    if overlap(&first.prefix, &second.prefix) {
+        return Err(RulesError::Overlap(
+            text(&first.prefix),
+            text(&second.prefix),
+        ));
     }
-    if overlap(one.target(), other.target()) {
-        let one = text(one.target());
-        let other = text(other.target());
-        return Err(RulesError::TargetOverlap(one, other));
+    if overlap(first.target(), second.target()) {
+        let first = text(first.target());
+        let second = text(second.target());
+        return Err(RulesError::TargetOverlap(first, second));
     }
     Ok(())
 }
 
-pub(super) fn overlap(one: &[u8], other: &[u8]) -> bool {
-    one.starts_with(other) || other.starts_with(one)
+pub(super) fn overlap(first: &[u8], second: &[u8]) -> bool {
+    first.starts_with(second) || second.starts_with(first)
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -243,11 +255,11 @@ mod tests {
 
     #[test]
     fn the_description_does_not_depend_on_the_order() {
-        let one = rules(&[("a/", None), ("b/", Some("c/"))], &["a/2", "a/1"]).unwrap();
-        let other = rules(&[("b/", Some("c/")), ("a/", None)], &["a/1", "a/2"]).unwrap();
-        assert_eq!(one.describe(), other.describe());
+        let ordered = rules(&[("a/", None), ("b/", Some("c/"))], &["a/2", "a/1"]).unwrap();
+        let reordered = rules(&[("b/", Some("c/")), ("a/", None)], &["a/1", "a/2"]).unwrap();
+        assert_eq!(ordered.describe(), reordered.describe());
         assert_eq!(
-            one.describe(),
+            ordered.describe(),
             ["a/ -> a/", "b/ -> c/", "not a/1", "not a/2"]
         );
     }
@@ -281,13 +293,13 @@ mod tests {
 
         #[test]
         fn escaping_preserves_prefixes(
-            one in proptest::collection::vec(any::<u8>(), 0..4),
+            prefix in proptest::collection::vec(any::<u8>(), 0..4),
             more in proptest::collection::vec(any::<u8>(), 0..4),
-            other in proptest::collection::vec(any::<u8>(), 0..4),
+            key in proptest::collection::vec(any::<u8>(), 0..4),
         ) {
-            let longer = [one.clone(), more].concat();
-            prop_assert!(text(&longer).starts_with(&text(&one)));
-            prop_assert_eq!(text(&other).starts_with(&text(&one)), other.starts_with(&one));
+            let longer = [prefix.clone(), more].concat();
+            prop_assert!(text(&longer).starts_with(&text(&prefix)));
+            prop_assert_eq!(text(&key).starts_with(&text(&prefix)), key.starts_with(&prefix));
         }
     }
 }

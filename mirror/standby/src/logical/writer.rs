@@ -1,7 +1,10 @@
-//! Writes batches to the standby, one at a time and exactly once.
+//! Writes the batches of a logical mirror to the standby, one at a time and exactly once.
 //!
-//! Each write is conditional on the `mod_revision` of the previous checkpoint. That makes retries
-//! safe, and stops an older mirror as soon as a newer one has written.
+//! Every transaction also updates the mirror's *checkpoint*, the key that stores its position, and is conditional on the
+//! `mod_revision` of the previous checkpoint. That has two effects:
+//!
+//! - A retry is safe. If an earlier attempt was committed, the condition fails, and the writer finds its own checkpoint.
+//! - A newer mirror with the same name takes over by writing the checkpoint once. The older mirror's next write then fails.
 
 use std::mem;
 
@@ -26,7 +29,7 @@ pub(super) struct Writer<'a> {
     leases: &'a LeaseKeeper,
     /// The last committed checkpoint.
     pub(super) checkpoint: Checkpoint,
-    /// Its `mod_revision` on the standby.
+    /// The `mod_revision` of that checkpoint on the standby.
     pub(super) revision: Revision,
     pub(super) committed_at: Instant,
     in_flight: Option<BoxFuture<'a, Result<(Checkpoint, Revision), Stop>>>,
@@ -50,7 +53,8 @@ impl<'a> Writer<'a> {
             let after = stored.as_ref().map_or(Revision::ZERO, Record::mod_revision);
             let (previous, home) = context.validate(stored).await?;
             let mut upstream = loops::check(context).await?;
-            // A mirror that is refused before its first checkpoint does not stop the others.
+            // Before its first checkpoint, a mirror checks for loops twice. If it is refused now, the other mirrors never see it,
+            // and keep running.
             if previous.is_none() && !upstream.is_empty() {
                 sleep(PROPAGATION_DELAY).await;
                 upstream = loops::check(context).await?;
@@ -94,7 +98,7 @@ impl<'a> Writer<'a> {
         Err(Stop::Unavailable(message.into()))
     }
 
-    /// Checks for a loop after the claim. Of mirrors that start together, at least one then sees all the others.
+    /// Checks for a loop after the claim. If several mirrors start together, at least one of them then sees all the others.
     pub(super) async fn check_no_loop(&mut self) -> Result<(), Stop> {
         let upstream = loops::check(self.context).await?;
         if upstream == self.checkpoint.upstream {
@@ -104,7 +108,7 @@ impl<'a> Writer<'a> {
             upstream,
             ..self.checkpoint.clone()
         };
-        // The write resets the checkpoint's age.
+        // The write resets the checkpoint's age, so record the need for a copy first.
         if next
             .copy_reason(self.context.max_checkpoint_age().await)
             .is_some()
@@ -204,7 +208,7 @@ async fn write(
     Ok((next, revision))
 }
 
-/// Handles a changed checkpoint. Succeeds if an earlier attempt to write `sent` changed it.
+/// Handles a checkpoint that has changed on the standby. Succeeds if an earlier attempt to write `sent` made that change.
 fn resolve_conflict(
     context: &Context,
     sent: &Checkpoint,

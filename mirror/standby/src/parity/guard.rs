@@ -1,16 +1,19 @@
-//! The guard key, whose state identifies the standby's revision.
+//! The guard: a reserved key that makes each mirrored transaction apply exactly once, and in order.
 //!
-//! Every replayed revision puts the guard. Its `mod_revision` is therefore the standby's revision,
-//! and its version counts the replayed revisions. A write by anyone else advances the revision but
-//! not the version, so the following transactions no longer match.
+//! Every replayed revision puts the guard, and the next transaction compares the guard's `mod_revision` and version. The
+//! `mod_revision` is therefore the standby's revision, and the version counts the replayed revisions. A write by anyone else
+//! advances the standby's revision but not the version, so the transactions that follow no longer match.
 //!
-//! A revision that writes a topology record deletes the guard, and the conditions then check that record. The guard's
-//! version restarts there, so that a former home, which has no guard, can become a standby. The conditions also compare
-//! the record's value: after a failover, the former home can have a different record at the same revision.
+//! The conditions of a transaction must never match again once a later revision was applied, because a delayed copy of that
+//! transaction can arrive at any time. [`Guard`] predicts the key's state after each revision, including two special cases:
 //!
-//! One kind of revision does not write the guard: the end of a lease whose keys fit into no transaction. The mirror
-//! announces that revision in a lease ([`announce_revocation`]), and then revokes the home's lease on the standby.
-//! From then on, the guard's value is the *offset* by which its version trails its `mod_revision`.
+//! - A revision that writes a *topology record* (the key that names the home) deletes the guard, and the next conditions check that
+//!   record instead. The guard's version restarts there, so that a former home, which has no guard, can become a standby. The
+//!   conditions also compare the record's value, because after a failover the former home can have a different record at the same
+//!   revision.
+//! - The end of a lease whose keys fit into no transaction is replayed by revoking the lease, which cannot write the guard. The
+//!   mirror first announces that revision in a reserved lease ([`announce_revocation`]). From then on, the guard's value is the
+//!   *offset* by which its version trails its `mod_revision`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -78,10 +81,11 @@ impl Guard {
 
     /// The guard's value, if it has an offset.
     pub(super) fn offset_value(&self) -> Option<Bytes> {
-        (self.offset != 0).then(|| self.offset.to_string().into())
+        let has_offset = self.offset != 0;
+        has_offset.then(|| self.offset.to_string().into())
     }
 
-    /// Returns the conditions for the next revision. They hold in this state and in no later one.
+    /// Returns the conditions for the next revision. They hold in this state, and in no later state.
     pub fn conditions(&self) -> Vec<ExpectedKey> {
         let mut guard = modified_at(GUARD, self.mod_revision);
         guard.version = Some(self.version);
@@ -93,7 +97,8 @@ impl Guard {
             return vec![guard];
         }
         let mut topology = modified_at(topology::KEY, self.topology);
-        topology.value = (self.topology > Revision::ZERO).then(|| self.topology_value.clone());
+        let has_topology = self.topology > Revision::ZERO;
+        topology.value = has_topology.then(|| self.topology_value.clone());
         vec![guard, topology]
     }
 
@@ -117,9 +122,8 @@ impl Guard {
             topology,
             topology_value,
         };
-        // A revision that writes a topology record always deletes the guard. A deletion of the
-        // guard at the home is replayed only if the guard was inherited.
-        // In any other case, replaying it would make the conditions of an
+        // A revision that writes a topology record always deletes the guard. Any other deletion of the guard at the home is
+        // replayed only if the guard was inherited from the home's snapshot. Otherwise the deletion would make the conditions of an
         // earlier transaction match again.
         let is_deleted = last_write(commit, GUARD).is_some_and(Record::is_tombstone);
         if next.topology == at || (is_deleted && self.is_inherited) {
@@ -138,8 +142,10 @@ pub(super) fn offset_in(value: &[u8]) -> i64 {
         .unwrap_or(0)
 }
 
-/// Returns the id and the TTL of the lease that announces a revocation at `revision`. Two ids alternate, so that
-/// the announcement of the previous revision stays. Like the leases of hub elections, they are never mirrored.
+/// Returns the id and the TTL of the lease that announces a revocation at `revision`.
+///
+/// Two ids alternate, so that the announcement of the previous revision stays. The ids are in the range of the hub election's
+/// leases, which are never mirrored.
 fn announcement(revision: Revision) -> (LeaseId, i64) {
     let number = revision.get() as u32;
     (
@@ -185,7 +191,8 @@ fn miscounted_since(guard: &Record) -> Option<Revision> {
         0 => since.get() - 1,
         offset => offset,
     };
-    (guard.mod_revision().get() - fields.version != offset).then_some(since)
+    let is_miscounted = guard.mod_revision().get() - fields.version != offset;
+    is_miscounted.then_some(since)
 }
 
 /// Returns the indexes of the tombstones whose key is put later in the same revision.
@@ -249,7 +256,7 @@ impl StandbyState {
     /// Returns the topology record if the last revision replaced the guard with it.
     pub(super) fn new_topology(&self) -> Option<&Record> {
         let is_new = !self.has_guard() && self.guard.topology == self.revision;
-        self.topology.as_ref().filter(|_| is_new)
+        if is_new { self.topology.as_ref() } else { None }
     }
 
     /// Returns whether a mirror wrote every revision since the guard was created.

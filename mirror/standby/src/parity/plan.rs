@@ -1,9 +1,12 @@
-//! Turns revisions into guarded transactions, and groups those into pipelined batches.
+//! Turns the home's revisions into transactions for the standby, and groups those into pipelined batches. It has no I/O.
 //!
-//! etcd handles each request in its own goroutine, so pipelined requests reach raft slightly out of
-//! order. A transaction that overtakes its predecessor fails its guard, and then so do all later
-//! ones. Each transaction therefore carries the previous revisions as alternatives, and applies
-//! whichever is next (decision 0008). Raft proposals keep their order and need no alternatives
+//! Each transaction compares and updates the *guard*, a reserved key, so that it applies only directly after its predecessor.
+//!
+//! etcd handles each request in its own goroutine, so pipelined requests reach raft slightly out of order. A transaction that
+//! overtakes its predecessor fails its guard, and then all later transactions fail too. Each transaction therefore carries the
+//! previous revisions as *alternatives* in its else branch, and applies whichever revision is next (decision 0008).
+//!
+//! The mirror can also send revisions to etcd's peer port as raft *proposals*. Those keep their order, and need no alternatives
 //! (decision 0011).
 
 use std::{
@@ -27,7 +30,7 @@ use crate::{
 /// if the batch fails.
 pub(super) const BATCH_WIDTH_MAX: usize = 64;
 
-/// In a batch this small, at least half of the transactions succeed, however they are reordered.
+/// The smallest batch. At least half of its transactions succeed, however they are reordered.
 const BATCH_WIDTH_MIN: usize = 4;
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -44,9 +47,9 @@ pub(crate) struct PlannedRevision {
     /// The guard after this revision.
     pub(crate) after: Guard,
     pub(super) bytes: usize,
-    /// These must exist on the standby before the revision is sent.
+    /// The leases that must exist on the standby before the revision is sent.
     pub(super) leases: Vec<LeaseId>,
-    /// Whether it writes a key twice. That needs nested transactions, so it is sent on its own.
+    /// Whether the revision writes a key twice. That needs nested transactions, so the revision is sent on its own.
     repeats_key: bool,
 }
 
@@ -70,13 +73,14 @@ impl PlannedRevision {
         }
     }
 
-    /// The peer port does not validate requests, so a proposal must be well within etcd's limits.
+    /// Whether the revision may be sent as a raft proposal. The peer port does not validate requests, so a proposal must be well
+    /// within etcd's limits.
     fn can_be_proposed(&self) -> bool {
         !self.repeats_key && self.step.ops.len() <= 64 && self.bytes <= 256 << 10
     }
 
-    /// Only small revisions qualify. Repeating a large one in other transactions costs more than
-    /// resending it.
+    /// Whether the revision may be repeated in other transactions. Only small revisions qualify, because repeating a large revision
+    /// costs more than resending it after a failure.
     fn can_be_alternative(&self) -> bool {
         !self.repeats_key && !self.is_shrunk && self.step.ops.len() <= 8 && self.bytes <= 4 << 10
     }
@@ -98,7 +102,8 @@ impl PlannedRevision {
     pub(super) fn set_shrunk(&mut self, mut ops: Vec<WriteOp>) {
         let removes_guard = |op: &WriteOp| matches!(op, WriteOp::DeleteRange { key, end } if **key <= *GUARD && *end == UNBOUNDED);
         if self.after.version > 1 && ops.iter().any(removes_guard) {
-            // The offset tells another mirror that the version has restarted.
+            // The range delete removes the guard, so its version restarts. The offset shows that to another mirror, which may not
+            // have shrunk this revision.
             let after = &mut self.after;
             (after.version, after.offset, after.is_inherited) = (1, self.revision.get() - 1, false);
         }
@@ -197,8 +202,10 @@ pub(super) fn next_batch(
     batch
 }
 
-/// Adapts the batch width. A standby that is short of CPU reorders more, and a refused transaction
-/// costs it as much as an applied one.
+/// Returns the number of transactions for the next batch, given how many were applied and refused in the last batch.
+///
+/// A standby that is short of CPU reorders more requests, and refused transactions add to its load. So the batch shrinks when most
+/// of it was refused.
 pub(super) fn next_width(width: usize, applied: usize, refused: usize) -> usize {
     match (applied * 100).checked_div(applied + refused) {
         Some(..25) => BATCH_WIDTH_MIN.max(width / 2),

@@ -1,4 +1,7 @@
-//! Reads the log ahead of the replay, in its own task.
+//! Reads the home's log ahead of the replay, in its own task.
+//!
+//! The next revisions then arrive while the replay waits for the standby. The buffer is limited in bytes and in batches, so a slow
+//! standby does not make it grow without bound.
 
 use std::sync::Arc;
 
@@ -13,10 +16,10 @@ use crate::{
     status::tracker::StatusTracker,
 };
 
-/// A batch that exceeds this waits until the buffer is empty.
+/// The size of the buffer. A batch that is larger waits until the buffer is empty.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Under a steady load, each batch has only one revision.
+/// The most batches in the buffer. The limit is high because under a steady load each batch has only one revision.
 const BUFFER_BATCHES: usize = 1024;
 
 type BufferedCommits = Result<(Vec<Commit>, OwnedSemaphorePermit), LogError>;

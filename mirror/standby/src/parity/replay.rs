@@ -1,7 +1,18 @@
-//! Sends the queued revisions to the standby, one batch at a time.
+//! The main loop of a parity mirror: sends the home's revisions to the standby, one batch at a time.
 //!
-//! A transaction without a response may still have been applied. Unless the responses show exactly
-//! what was applied, the standby's state is read before the next batch.
+//! Each revision is a transaction that compares the *guard*, a reserved key, and so applies only directly after its predecessor.
+//! One round of the loop:
+//!
+//! 1. Plans the next revisions of the log, and queues them.
+//! 2. Grants the leases that their keys need.
+//! 3. Sends a batch: as raft proposals to the standby's peer port if possible, and otherwise as pipelined transactions.
+//! 4. Removes the revisions that the standby has confirmed from the queue, and reports the new position.
+//!
+//! A transaction without a response may still have been applied. So unless the responses show exactly what was applied, the mirror
+//! reads the standby's guard and compares it with its prediction. If they differ, another client has written to the standby.
+//!
+//! The mirror must never report a revision that no response or linearizable read has shown, because in synchronous mode the home
+//! acknowledges writes on the strength of that report.
 
 use std::{
     collections::VecDeque,
@@ -41,7 +52,7 @@ use crate::{
     status::tracker::{State, StatusTracker},
 };
 
-/// Shorter than etcd's own 7 s, so that a slow member is replaced sooner.
+/// The timeout of a transaction. Shorter than etcd's own 7 s, so that the mirror changes to another member sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const MEMBER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,7 +66,8 @@ const BLOCKED_DELAY: Duration = Duration::from_secs(3);
 /// delivers nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After a longer outage, the standby must pass the initial checks again. Equal to the default hold.
+/// After a longer outage, the standby must pass the initial checks again, because its leases may have expired. Equal to the default
+/// `lease_hold`.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -152,7 +164,7 @@ struct BatchResult {
 
 /// Planned revisions that the standby has not confirmed yet.
 ///
-/// They are kept through outages, because a home that is lost cannot send them again.
+/// They are kept through outages of the standby, because the home may be lost by then, and could not send them again.
 #[derive(Default)]
 struct Queue {
     revisions: VecDeque<PlannedRevision>,
@@ -171,8 +183,8 @@ impl Queue {
     fn push(&mut self, commits: &[Commit], trust: &Trust) {
         for commit in commits {
             let topology = topology_in(&commit.records, trust);
-            // Only the first revision of a later epoch may follow a handover. Anything else, such
-            // as a lease expiry on the former home, must not be mirrored.
+            // A hand-over is the record with which a switchover ends an epoch. Only the first revision of a later epoch may follow
+            // it. Anything else, such as a lease expiry on the former home, must not be mirrored.
             if let Some((epoch, message)) = self.handover()
                 && topology.as_ref().is_none_or(|next| next.epoch <= epoch)
             {
@@ -192,7 +204,7 @@ impl Queue {
         }
     }
 
-    /// Plans the revisions that have not been shrunk again, starting from `guard`.
+    /// Plans the queued revisions again, starting from the state `guard`. Revisions that have been shrunk keep their plan.
     fn replan(&mut self, guard: Guard) {
         (self.guard, self.bytes) = (guard, 0);
         for planned in &mut self.revisions {
@@ -235,12 +247,12 @@ pub(super) struct Replay<'a> {
     prefetcher: Prefetcher,
     /// The standby's cluster id. A rebuild changes it.
     cluster_id: u64,
-    /// The standby's last confirmed revision. The queue starts with the next one.
+    /// The standby's last confirmed revision. The queue starts with the next revision.
     revision: Revision,
     guard: Guard,
     queue: Queue,
     width: usize,
-    /// Sends the next revision by itself, to find out whether it caused a rejection.
+    /// Whether to send the next revision by itself, to find out whether it has caused a rejection.
     isolate_next: bool,
     next_proposal: Instant,
     proposal_backoff: Backoff,
@@ -291,7 +303,8 @@ impl<'a> Replay<'a> {
             if self.queue.revisions.is_empty() {
                 continue;
             }
-            // This asks the home, for which a takeover must not wait.
+            // Granting a lease needs a call to the home. Cancel it when the mirror stops, so that a failover does not wait for a
+            // dead home.
             let has_leases = self.context.unless_draining(self.ensure_leases()).await??;
             if self.context.drain.is_cancelled() {
                 return Err(Stop::Drained);
@@ -331,6 +344,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Checks the standby for foreign writes while the log delivers nothing, and updates the mirror's state.
     async fn check_while_idle(&mut self) -> Result<(), Stop> {
         self.resync().await?;
         if !self.queue.revisions.is_empty() {
@@ -432,18 +446,20 @@ impl<'a> Replay<'a> {
         let standby = &self.target.member;
         let lease = ended_lease(&front.commit, standby).await?;
         let has_advanced = || async { Ok(standby.read_index().await?.revision > self.revision) };
-        // If an earlier attempt or another mirror has revoked the lease, the guard would still match.
+        // If an earlier attempt or another mirror has already revoked the lease, the guard would still match. So check the
+        // standby's revision instead.
         if has_advanced().await? {
             return Ok(true);
         }
         if let Some(id) = lease {
-            // Announced first: after a crash, a revision without the guard would otherwise look like a foreign write.
+            // Announce the revocation first. After a crash, a revision that did not write the guard would otherwise look like
+            // another client's write.
             announce_revocation(standby, front.revision).await?;
             self.context.leases.invalidate(id);
             standby.lease_revoke(id).await?;
             return Ok(true);
         }
-        // The peer port has no limits, and gives no response.
+        // The peer port has no size limits. It gives no response, so poll the standby's revision.
         match &self.target.proposer {
             Some(proposer) if proposer.propose(&[&front.step]).await.is_ok() => {
                 let poll = Retry::POLL.timeout(REQUEST_TIMEOUT);
@@ -461,8 +477,10 @@ impl<'a> Replay<'a> {
         Ok(result)
     }
 
-    /// Sends all revisions but the last to the peer port, which gives no responses. The last goes
-    /// to the client port. Its guard matches only if all the others were applied.
+    /// Sends the next revisions as raft proposals. Returns `None` if proposals cannot be used now.
+    ///
+    /// All revisions but the last go to the peer port, which gives no responses. The last revision goes to the client port. Its
+    /// guard matches only if all the others were applied, so its response confirms them all.
     async fn send_proposals(&mut self) -> Result<Option<BatchResult>, Stop> {
         let queue = &self.queue.revisions;
         let started = Instant::now();
@@ -547,7 +565,7 @@ impl<'a> Replay<'a> {
             .set_standby_position(epoch, self.revision, self.revision);
     }
 
-    /// Reads the standby's state, and continues from there if it is the predicted one.
+    /// Reads the standby's state, and continues from there if it matches the prediction.
     async fn resync(&mut self) -> Result<(), Stop> {
         let (state, had_outage) = self.read_standby().await?;
         // In another cluster, or after a restore, the same revision can have other contents.
@@ -599,7 +617,7 @@ impl<'a> Replay<'a> {
             self.queue.replan(state.guard);
             Ok(())
         } else if had_outage {
-            // It may have been rebuilt. The next session checks it again.
+            // The standby may have been rebuilt during the outage. The next session checks it again.
             Err(Stop::Unavailable(
                 "the standby changed during an outage".into(),
             ))
@@ -719,10 +737,8 @@ async fn ended_lease(commit: &Commit, standby: &Cluster) -> Result<Option<LeaseI
         .unwrap_or_default()
         .keys;
     keys.sort_unstable();
-    Ok(keys
-        .iter()
-        .eq(records.iter().map(Record::key))
-        .then_some(id))
+    let has_same_keys = keys.iter().eq(records.iter().map(Record::key));
+    Ok(has_same_keys.then_some(id))
 }
 
 #[cfg(test)]

@@ -1,8 +1,14 @@
 //! Finds a small transaction for a revision that is too large to replay key by key (decision 0008).
 //!
-//! A short request can delete many or long keys, or rewrite large values with `ignore_value`. The standby holds the
-//! state on which that request ran, so the same shortcuts work there. Each operation of the original request maps
-//! to at most one operation here, of at most the same size.
+//! The log lists every key and value that a revision has changed. But the request that caused it can be short: a range delete can
+//! remove many long keys, and a put with `ignore_value` can rewrite a large value. The standby holds the state on which that
+//! request ran, so the same shortcuts work there:
+//!
+//! - Deletes of consecutive keys become one range delete with the shortest possible bounds.
+//! - A put that keeps a key's value or lease omits it.
+//!
+//! Each operation of the original request maps to at most one operation here, of at most the same size. The result must create
+//! exactly the same records in the same order, or the standby would differ from the home.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -27,12 +33,12 @@ const SKIP_PREFIX_BYTES: usize = 64;
 /// What the standby holds around the keys of a commit, while that commit is applied.
 #[derive(Default)]
 struct Surroundings<'a> {
-    /// The keys that exist, as far as they belong to the commit or are next to one that does. May also contain a
-    /// lower bound in place of a neighbour that was not read.
+    /// The existing keys that belong to the commit, and their neighbours. The set may also contain a lower bound in place of a
+    /// neighbour that was not read.
     live: BTreeSet<Bytes>,
     /// The keys that are still to be put. etcd rejects a transaction that has a bounded delete over one of them.
     pending: BTreeSet<&'a [u8]>,
-    /// For each key that is put, whether it keeps its value and whether it keeps its lease.
+    /// For each key that the commit puts, whether the put keeps the key's value and whether it keeps the key's lease.
     keeps: HashMap<&'a [u8], (bool, bool)>,
 }
 
@@ -82,7 +88,8 @@ impl<'a> Surroundings<'a> {
         while let Some((next, _)) = next_touched(&last) {
             let start = &next[..next.len().min(SKIP_PREFIX_BYTES)];
             if may_skip && *start > *last {
-                // The longest prefix with a key below `start` serves as the lower neighbour.
+                // Skip ahead to `start`. Instead of reading the key before it, use the longest prefix of `start` that has a key
+                // below `start` as the lower neighbour.
                 let prefixes = (1..start.len()).rev().map(|len| &start[..len]);
                 for prefix in prefixes.take_while(|prefix| **prefix > *last) {
                     let below = KeyRange::from_wire(prefix, start);
@@ -135,12 +142,20 @@ impl<'a> Surroundings<'a> {
         self.live.insert(key.clone());
         WriteOp::Update {
             key,
-            value: (!keeps_value).then(|| Bytes::copy_from_slice(fields.value)),
-            lease: (!keeps_lease).then_some(fields.lease),
+            value: if keeps_value {
+                None
+            } else {
+                Some(Bytes::copy_from_slice(fields.value))
+            },
+            lease: if keeps_lease {
+                None
+            } else {
+                Some(fields.lease)
+            },
         }
     }
 
-    /// Deletes `run`, a list of consecutive live keys.
+    /// Appends to `ops` the shortest deletes that remove `run`, a list of consecutive existing keys.
     fn delete(&mut self, run: &[&[u8]], ops: &mut Vec<WriteOp>) {
         for key in run {
             self.live.remove(*key);

@@ -1,6 +1,14 @@
-//! Decides whether a replay may start, and describes why one stopped.
+//! Decides whether a parity mirror may start to replay the home's log into a standby, and describes why a replay has stopped.
 //!
-//! The standby must be a restore of this home, to which only mirrors have written since.
+//! The standby must be a restore of this home, to which only mirrors have written since. [`check_standby`] tests that in three
+//! ways:
+//!
+//! 1. The *guard*, the key that the mirror updates with every revision, must account for all revisions since its creation. Any
+//!    other revision is a *foreign* write.
+//! 2. The number of keys and a sample of the keys must equal the home's.
+//! 3. The standby's last commit must equal the home's commit with that number.
+//!
+//! The tests are shortened where clients are waiting for the standby: during and after a switchover, and when a mirror restarts.
 
 use std::time::Duration;
 
@@ -29,12 +37,12 @@ use crate::{
     retry::{Failure, NO_SPACE_MESSAGE},
 };
 
-/// etcd sends a past revision together with up to 999 later ones, which can take long. If this
+/// The timeout for reading one past commit. etcd sends it together with up to 999 later revisions, which can take long. If this
 /// timeout is too short, a mirror with a large backlog never starts.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A home that is paused for a switchover does not respond to the check at all.
+/// The timeout of the key comparison during a switchover. A home that has paused for a switchover does not respond to it at all.
 const PAUSED_HOME_TIMEOUT: Duration = Duration::from_secs(2);
 const KEYS_SHOWN: usize = 8;
 
@@ -176,10 +184,11 @@ pub(super) async fn check_standby(
     Ok(state)
 }
 
-/// Whether a standby that a mirror has written to has the home's commit at `at`, and passes a brief check.
+/// Whether a standby that a mirror has already written to has the home's commit at `at`, and passes a brief check.
 ///
-/// That mirror has compared a full sample, and since then only the home can have changed its history, which the last
-/// commit shows best. In synchronous mode, clients wait for this whenever a mirror restarts.
+/// A brief check is enough, because that earlier mirror has compared a full sample. Since then only the home can have changed its
+/// history, which the last commit shows best. Speed matters because in synchronous mode clients wait for this check whenever a
+/// mirror restarts.
 async fn continues_the_home(
     source: &Source,
     standby: &Standby,
@@ -200,17 +209,22 @@ async fn continues_the_home(
 
 /// Detects foreign writes, which advance the standby's revision without writing the guard.
 ///
-/// A guard that is older than the standby's revision is accepted if the home has the same one,
-/// because the standby then got it from the home's snapshot.
+/// A guard that is older than the standby's revision is accepted if the home has the same guard, because the standby then got it
+/// from the home's snapshot.
 async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) -> Result<(), Stop> {
     let at = state.revision;
     let mirrored = state.guard.mod_revision;
     let is_stale = state.has_guard() && mirrored != at;
-    let Some(from) = is_stale
-        .then_some(mirrored.next())
-        .or(state.miscounted_since)
-        .filter(|_| !state.is_revocation)
-    else {
+    // The mirror itself has created this revision, by revoking a lease.
+    if state.is_revocation {
+        return Ok(());
+    }
+    let first_unaccounted = if is_stale {
+        Some(mirrored.next())
+    } else {
+        state.miscounted_since
+    };
+    let Some(from) = first_unaccounted else {
         return Ok(());
     };
     let is_acceptable = match get_at(home, GUARD, at).await {
@@ -228,7 +242,8 @@ async fn check_guard(home: &Cluster, standby: &Cluster, state: &StandbyState) ->
     Err(Stop::diverged(standby, from, symptom).await)
 }
 
-/// A standby that differs from the home has diverged if a mirror has ever written to it.
+/// Classifies a standby that differs from the home. It has diverged if a mirror has ever written to it, and otherwise it was never
+/// a copy of this home.
 async fn explain_mismatch(
     home: &Cluster,
     standby: &Cluster,

@@ -1,6 +1,8 @@
-//! The journal of the keys that a promotion has detached from their leases.
+//! The journal of a promotion: the keys that are currently detached from their leases.
 //!
-//! Each entry is one etcd key. It is sized so that its transaction fits etcd's default limits.
+//! To give a standby's leases their original TTLs, a promotion detaches their keys, grants the leases again and reattaches the
+//! keys. The journal lets an interrupted promotion find those keys again. Each entry is one etcd key, which is written in the
+//! transaction that detaches the listed keys. An entry is sized so that this transaction fits etcd's default limits.
 
 use std::{collections::HashSet, mem};
 
@@ -11,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use crate::{hex_id, leases::hold::TTL_MAX_S};
 
-/// Leaves a third of etcd's 1.5 MiB for overhead that is not counted.
+/// The size limit of an entry's transaction. It leaves a third of etcd's 1.5 MiB for overhead that is not counted.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 const KEY_OVERHEAD: usize = 96;
 const LEASE_OVERHEAD: usize = 64;
@@ -21,7 +23,7 @@ pub(super) fn fits(keys: &[Vec<u8>]) -> bool {
     keys.iter().all(|key| key_bytes(key) <= ENTRY_BYTES_MAX)
 }
 
-/// A key appears in the compare, in the put, and as base64 in the entry.
+/// Returns how much a key adds to a transaction. The key appears in the compare, in the put, and as Base64 in the entry.
 fn key_bytes(key: &[u8]) -> usize {
     KEY_OVERHEAD + key.len() * 10 / 3
 }
@@ -38,7 +40,7 @@ pub(super) struct DetachedLease {
     pub(super) id: LeaseId,
     /// The original TTL in seconds.
     pub(super) ttl: i64,
-    /// The TTL on the standby, if that is not `ttl` plus the hold.
+    /// The lease's TTL on the standby, if that is not `ttl` plus the standby's usual extra TTL (the hold).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) standby_ttl: Option<i64>,
     #[serde(serialize_with = "write_keys", deserialize_with = "read_keys")]
@@ -58,7 +60,8 @@ impl JournalEntry {
                     .iter()
                     .all(|key| !key.is_empty() && keys.insert(key))
         });
-        (is_valid && keys.len() <= MOVE_KEYS_MAX).then_some(entry)
+        let is_applicable = is_valid && keys.len() <= MOVE_KEYS_MAX;
+        is_applicable.then_some(entry)
     }
 
     /// Returns one change per key. `rule` maps its lease to the condition and the new lease.
@@ -127,7 +130,10 @@ impl JournalBuilder {
 
     pub(super) fn flush(&mut self) -> Option<JournalEntry> {
         let leases = mem::take(self).leases;
-        (!leases.is_empty()).then_some(JournalEntry { leases })
+        if leases.is_empty() {
+            return None;
+        }
+        Some(JournalEntry { leases })
     }
 }
 
@@ -138,7 +144,10 @@ pub(super) fn entry_key(prefix: &[u8], number: u32) -> Vec<u8> {
 pub(super) fn next_entry_number(prefix: &[u8], existing: &[Record]) -> u32 {
     let numbers = existing.iter().filter_map(|record| {
         let digits = str::from_utf8(record.key().strip_prefix(prefix)?).ok()?;
-        digits.parse::<u32>().ok().filter(|_| digits.len() == 8)
+        if digits.len() != 8 {
+            return None;
+        }
+        digits.parse::<u32>().ok()
     });
     numbers.max().map_or(0, |last| last + 1)
 }

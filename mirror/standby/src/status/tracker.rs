@@ -1,4 +1,10 @@
-//! Collects a mirror's state, and computes its lag and rate.
+//! Collects the state of a mirror, which replicates the home into a standby, and computes its lag and rate.
+//!
+//! The mirror's tasks write to one shared [`StatusTracker`]. Besides the status and the metrics, two decisions depend on it:
+//!
+//! - [`StatusTracker::position`] is the revision that a standby reports to the home, which may acknowledge writes because of it.
+//! - [`StatusTracker::incomplete_for`] limits what a failover would lose. It comes from *probes*, periodic reads of the home's
+//!   revision: once the standby has a probe's revision, it has everything that was committed before the probe was sent.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -95,7 +101,7 @@ pub enum VerifyVerdict {
 /// A summary of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifySummary {
-    /// When it ended, in Unix seconds.
+    /// When the verification ended, in Unix seconds.
     pub at_unix: u64,
     /// The revision compared, or zero.
     pub revision: i64,
@@ -144,7 +150,7 @@ pub struct MirrorStatus {
     pub standby_revision: i64,
     /// The number of revisions not yet applied.
     pub lag_revisions: i64,
-    /// The age of the oldest of those. `None` until the standby has caught up for the first time.
+    /// The age of the oldest revision that is not yet applied. `None` until the standby has caught up for the first time.
     pub lag_seconds: Option<f64>,
     /// Revisions applied per second.
     pub rate: f64,
@@ -278,7 +284,8 @@ impl StatusTracker {
         }
         inner.status.home_revision = revision;
         match inner.pending.get_mut(PENDING_MAX - 1) {
-            // Keeping the older time overestimates the lag, which is the safe direction.
+            // The list is full, so extend its last entry. Keeping that entry's older time overestimates the lag, which is the safe
+            // direction.
             Some(last) => last.0 = revision,
             None => inner.pending.push_back((revision, now)),
         }
@@ -434,10 +441,12 @@ impl Inner {
         let gain = status.rate - self.home_rate.per_second(now);
         status.eta_seconds = if keeps_up || status.lag_revisions == 0 {
             Some(0.0)
+        } else if gain > 0.0 {
+            Some(status.lag_revisions as f64 / gain)
         } else {
-            (gain > 0.0).then(|| status.lag_revisions as f64 / gain)
+            None
         };
-        // The log alone cannot distinguish an idle home from an unreachable one.
+        // The log alone cannot distinguish an idle home from an unreachable home, so use the time of the last probe's response.
         let silence = now - self.silent_since.unwrap_or(now);
         if is_following && silence > HOME_TIMEOUT {
             status.state = State::Waiting;

@@ -1,4 +1,7 @@
-//! Compares users, roles and permissions. If they are mirrored, it also compares the hashes of passwords.
+//! The part of a verification that compares the users, roles and permissions of the home and the standby.
+//!
+//! If the mirror copies users, the hashes of the passwords are compared too, and a difference counts only if it lasts for a few
+//! seconds. Otherwise the differences are only listed, because the operator maintains the standby's users.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +23,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "auth")]
 pub enum AuthComparison {
-    /// They were not compared.
+    /// The users and roles were not compared.
     #[default]
     NotCompared,
     /// Both clusters were read.
@@ -34,7 +37,7 @@ pub enum AuthComparison {
     },
     /// One cluster could not be read.
     Unreadable {
-        /// That cluster.
+        /// The cluster that could not be read.
         side: Side,
         /// The error and its fix.
         reason: String,
@@ -72,10 +75,10 @@ pub(super) async fn compare_auth(
                         .users
                         .keys()
                         .filter(|name| standby.inventory.users.contains_key(*name));
-                    let other = shared
+                    let changed_passwords = shared
                         .filter(|name| home.passwords.get(*name) != standby.passwords.get(*name));
                     lines.extend(
-                        other
+                        changed_passwords
                             .take(DRIFT_MAX)
                             .map(|name| format!("user {name} has another password on the standby")),
                     );
@@ -109,7 +112,8 @@ pub(super) async fn compare_auth(
         (Err(error), _) => unreadable(Side::Home, &error),
         (_, Err(error)) => unreadable(Side::Standby, &error),
         (Ok(mut home), Ok(mut standby)) => {
-            // A lockout gives this role other permissions at each site.
+            // Skip the role of clients that use etcd directly. A site removes its write permission while it is a standby, so it
+            // differs on purpose.
             for inventory in [&mut home, &mut standby] {
                 inventory.roles.remove(DIRECT_ROLE);
             }

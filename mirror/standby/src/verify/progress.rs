@@ -1,4 +1,4 @@
-//! Progress events and errors of a verification.
+//! The progress events and the errors of a verification, which compares all keys of a standby with the home's.
 
 use meridian_advice::Advice;
 use meridian_home::{

@@ -1,4 +1,7 @@
-//! Compares records and reports the differences. A report reveals at most one byte of a value.
+//! Compares the home's and the standby's record of each key, and builds the report of a verification.
+//!
+//! In parity mode, all fields of a record must be equal. In logical mode the standby has its own revisions, so only the value and
+//! the presence of a lease are compared. Values can be secret, so a report shows at most one byte of a value.
 
 use std::fmt;
 
@@ -28,7 +31,7 @@ pub struct VerifyReport {
     pub standby_keys: u64,
     /// The SHA-256 of the compared data on the home, in hexadecimal.
     pub home_digest: String,
-    /// The same for the standby.
+    /// The SHA-256 of the compared data on the standby, in hexadecimal.
     pub standby_digest: String,
     /// The number of keys that differ.
     pub counts: Counts,
@@ -64,7 +67,7 @@ pub struct Counts {
 pub struct Difference {
     /// The key's name on the home, ASCII-escaped.
     pub key: String,
-    /// Its name on the standby, if that is different.
+    /// The key's name on the standby, if that is different.
     pub standby_key: Option<String>,
     /// What differs.
     pub faults: Vec<Fault>,
@@ -120,16 +123,15 @@ impl VerifyReport {
     fn users_problem(&self) -> Option<&'static str> {
         match &self.auth {
             _ if !self.mirrors_users => None,
-            AuthComparison::Compared { drift, .. } => {
-                (!drift.is_empty()).then_some("DIFFERENT: users, passwords or roles")
-            }
+            AuthComparison::Compared { drift, .. } if drift.is_empty() => None,
+            AuthComparison::Compared { .. } => Some("DIFFERENT: users, passwords or roles"),
             AuthComparison::NotCompared | AuthComparison::Unreadable { .. } => {
                 Some("the users could not be compared")
             }
         }
     }
 
-    /// Returns whether the keys differ, which needs a rebuild. Users are repaired by their mirror.
+    /// Returns whether the keys differ, which requires a rebuild. Differing users do not count, because the mirror repairs them.
     pub fn is_different(&self) -> bool {
         self.counts.keys > 0
     }
@@ -323,7 +325,7 @@ fn metadata(fields: Fields<'_>) -> [i64; 4] {
     [created, modified, fields.version, fields.lease.get()]
 }
 
-/// Length prefixes make the encoding unambiguous.
+/// Adds the compared fields of a record to `digest`. Length prefixes make the encoding unambiguous.
 fn hash_record(digest: &mut digest::Context, mode: Mode, key: &[u8], fields: Fields<'_>) {
     digest.update(&(key.len() as u64).to_le_bytes());
     digest.update(key);
@@ -349,7 +351,9 @@ fn faults(mode: Mode, home: Fields<'_>, standby: Fields<'_>) -> Vec<Fault> {
             Mode::Parity => home != standby,
             Mode::Logical => matches!(fault, Fault::Lease { .. }) && (home == 0) != (standby == 0),
         };
-        faults.extend(differs.then_some(fault));
+        if differs {
+            faults.push(fault);
+        }
     }
     faults
 }

@@ -1,4 +1,6 @@
-//! Creating a standby from a snapshot, with etcd's real restore tools.
+//! Tests the bootstrap, which creates a standby cluster from a snapshot of the home, with etcd's real restore tools.
+//!
+//! The tests also cover interrupted downloads, killed runs, and the check with which a mirror accepts the result.
 
 use std::{
     fs,
@@ -188,7 +190,7 @@ async fn printed_commands_restore_an_empty_home() {
         fs::rename(data_dir.with_extension("etcd"), data_dir).unwrap();
         let standby = start_and_check(&home, standby).await;
 
-        // A standby of a standby would get the hold twice.
+        // A standby must not be bootstrapped from another standby, because its leases would get the extra TTL twice.
         let error = bootstrap(&options, &standby).await.unwrap_err();
         assert!(matches!(error, BootstrapError::HomeIsStandby), "{error}");
     }
@@ -224,7 +226,7 @@ async fn killed_bootstrap_can_be_run_again() {
         .env("BOOTSTRAP_DIR", standby.dir())
         .env("BOOTSTRAP_MEMBERS", members.collect::<Vec<_>>().join(","))
         .stdout(Stdio::null());
-    // Each run is killed a little later than the one before.
+    // Each run is killed a little later than the previous run.
     for kills in 0.. {
         let mut child = command.spawn().unwrap();
         let lifetime = Duration::from_millis(20).mul_f64(1.2_f64.powi(kills));
@@ -372,7 +374,7 @@ impl Home for Moved {
     }
 }
 
-/// Serves a quarter of a snapshot per request.
+/// A source of snapshots that serves only a quarter of a snapshot per request.
 struct FlakySource {
     snapshot: Vec<u8>,
     /// The snapshot's id for each request. Further requests are refused.

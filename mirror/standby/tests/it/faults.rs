@@ -1,4 +1,8 @@
-//! Connections that fail in controlled ways.
+//! Connections to etcd that fail in controlled ways, for the other tests of the mirror.
+//!
+//! - [`Interceptor`] delays selected calls, or fails all calls after a given number.
+//! - [`MutingProxy`] delivers requests but drops the responses.
+//! - [`ChaosHome`] delays, repeats and loses transactions at random.
 
 use std::{
     sync::{
@@ -29,7 +33,7 @@ use tonic::Code;
 
 use crate::support::TIMEOUT;
 
-/// Fails all calls once the budget is used. The last allowed call takes effect but fails too.
+/// Fails all calls once a given number of calls has been made. The last allowed call takes effect, but reports a failure too.
 pub(crate) struct Interceptor {
     home: Arc<dyn Home>,
     budget: Arc<AtomicU32>,
@@ -158,7 +162,7 @@ impl MutingProxy {
         self.muted.send_replace(true);
     }
 
-    /// Closes the connections that lost responses. New ones work again.
+    /// Closes the connections that lost responses. New connections work again.
     pub(crate) fn unmute(&self) {
         self.muted.send_replace(false);
     }
@@ -190,11 +194,11 @@ const LATE_MAX_MS: u64 = 400;
 enum Delivery {
     Normal,
     Delayed(Duration),
-    /// Delivered twice. The caller gets the second response.
+    /// The request is delivered twice. The caller gets the second response.
     Twice,
-    /// Delivered now and again after the delay.
+    /// The request is delivered now, and again after the delay.
     Repeated(Duration),
-    /// Delivered after the caller has received an error.
+    /// The request is delivered after the caller has received an error.
     Late(Duration),
     Unanswered,
     Lost,
@@ -238,7 +242,7 @@ impl ChaosHome {
         self.unavailable.store(unavailable, Ordering::Relaxed);
     }
 
-    /// While closed, transactions wait. Opening releases them all together.
+    /// Sets whether transactions pass. While the connection is closed they wait, and opening it releases them all together.
     pub(crate) fn open(&self, open: bool) {
         self.open.send_replace(open);
     }
@@ -338,7 +342,8 @@ impl Home for ChaosHome {
         }
         match call.method {
             Method::KvTxn => self.transaction(call).await,
-            // etcd has no conditional revocation, so a late one is not simulated.
+            // etcd has no conditional revocation, so the mirror cannot be safe against a late revocation. That fault is not
+            // simulated.
             Method::LeaseRevoke => match self.random_delivery() {
                 Delivery::Normal | Delivery::Delayed(_) => self.inner.unary(call).await,
                 Delivery::Twice | Delivery::Repeated(_) | Delivery::Unanswered => {

@@ -1,4 +1,7 @@
-//! The lease keeper: grants, renewals and revocations on a standby.
+//! Tests the lease keeper, which grants, renews and revokes a standby's copies of the home's leases.
+//!
+//! A copy has the original TTL plus the *hold*, so that it outlasts an outage of the mirror. A reserved lease, the *marker*,
+//! records the hold. No lease may expire or be revoked on the standby while it has keys.
 
 use std::time::Duration;
 

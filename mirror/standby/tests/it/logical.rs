@@ -1,4 +1,6 @@
-//! Logical mirrors.
+//! The fixtures for the tests of logical mirrors, which copy selected prefixes into a cluster with its own revisions.
+//!
+//! The tests are in the submodules.
 
 mod copy;
 mod loops;

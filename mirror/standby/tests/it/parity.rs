@@ -1,4 +1,7 @@
-//! Parity mirrors, between two clusters that start empty.
+//! The fixtures for the tests of parity mirrors, which give a standby the home's keys at the same revision numbers.
+//!
+//! Both clusters start empty, so no bootstrap is needed. Comparisons leave out the *guard*, the reserved key that the mirror writes
+//! with every revision. The tests are in the submodules.
 
 mod divergence;
 mod limits;

@@ -1,4 +1,7 @@
-//! A promotion restores the original TTLs, even if it is interrupted.
+//! Tests the promotion, which turns a standby into an ordinary cluster.
+//!
+//! On a standby, each lease has extra TTL (the *hold*), which a reserved lease (the *marker*) records. A promotion must restore the
+//! original TTLs and keep all keys attached, even if it is interrupted or clients write meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +48,7 @@ async fn fill_standby(standby: &TestCluster) {
     }
 }
 
-/// Replaces the marker of a parity mirror with that of logical ones.
+/// Replaces the marker of a parity mirror with the marker of logical mirrors.
 async fn mark_logical(standby: &TestCluster) {
     standby.lease_revoke(MARKER).await.unwrap();
     standby
@@ -234,7 +237,7 @@ async fn key_attached_to_a_detached_lease_does_not_block_the_promotion() {
 #[tokio::test]
 async fn promoted_lease_expires_unless_a_client_renews_it() {
     const TTL: i64 = 5;
-    let each = standbys().await.into_iter().map(|standby| async move {
+    let runs = standbys().await.into_iter().map(|standby| async move {
         standby
             .grant(MARKER.get(), marker_ttl(Hold::of_seconds(HOLD)))
             .await;
@@ -252,7 +255,7 @@ async fn promoted_lease_expires_unless_a_client_renews_it() {
         assert!(standby.has("renewed").await);
         assert_eq!(standby.lease(1).await, None);
     });
-    join_all(each).await;
+    join_all(runs).await;
 }
 
 #[tokio::test]
@@ -419,15 +422,15 @@ async fn promoting_one_logical_mirror_leaves_the_others_running() {
         keeper.ensure(&[LeaseId::new(lease)]).await.unwrap();
         standby.put_leased(key, "v", lease).await;
     }
-    let [one, two] = &keepers;
+    let [first, second] = &keepers;
     let within = |from: &str, to: &str| [KeyRange::from_wire(from.as_bytes(), to.as_bytes())];
     let promoted = run_logical(&standby, "one", &within("a/", "a0")).await;
     assert_eq!(promoted.unwrap().leases, 1);
-    eventually("the first mirror stops", async || one.was_promoted()).await;
-    one.ensure(&[LeaseId::new(3)]).await.unwrap_err();
-    two.ensure(&[LeaseId::new(3)]).await.unwrap();
+    eventually("the first mirror stops", async || first.was_promoted()).await;
+    first.ensure(&[LeaseId::new(3)]).await.unwrap_err();
+    second.ensure(&[LeaseId::new(3)]).await.unwrap();
     assert_eq!(standby.granted(3).await, Some(700));
-    assert!(standby.lease(LOGICAL_MARKER.get()).await.is_some() && !two.was_promoted());
+    assert!(standby.lease(LOGICAL_MARKER.get()).await.is_some() && !second.was_promoted());
     let promoted = run_logical(&standby, "two", &within("b/", "b0")).await;
     assert_eq!(promoted.unwrap().leases, 1);
     assert_eq!(
@@ -467,7 +470,7 @@ async fn restored_leases_are_renewed_until_the_promotion_ends() {
         mirror: "one".to_owned(),
         ranges: vec![all],
     };
-    let each = [None, Some(scope)].map(async |scope| {
+    let runs = [None, Some(scope)].map(async |scope| {
         let standby = TestCluster::etcd(newest()).await;
         let is_logical = scope.is_some();
         let marker = if is_logical { LOGICAL_MARKER } else { MARKER };
@@ -501,7 +504,7 @@ async fn restored_leases_are_renewed_until_the_promotion_ends() {
         let (promoted, ()) = tokio::join!(promote::run(&slow, &options, &|_| {}), waiting);
         assert_eq!(promoted.unwrap().leases, 1);
     });
-    join_all(each).await;
+    join_all(runs).await;
 }
 
 #[tokio::test]
@@ -564,7 +567,7 @@ async fn lease_id_reused_while_the_mirror_runs_gets_the_new_ttl() {
     home.grant(1, 100).await;
     keeper.ensure(&[lease]).await.unwrap();
     standby.put_leased("a", "v", 1).await;
-    // The marker, the lease, and an override for as long as the TTL differs.
+    // The standby's leases are the marker, the lease itself, and an override with the correct TTL for as long as the TTL differs.
     for (ttl, count) in [(900, 3), (100, 2)] {
         home.lease_revoke(lease).await.unwrap();
         home.grant(1, ttl).await;

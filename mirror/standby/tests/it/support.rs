@@ -1,4 +1,4 @@
-//! Clusters for tests, and shorthands for calls that must succeed.
+//! The clusters that the mirror's tests run against, and shorthands for calls that must succeed.
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
@@ -142,7 +142,7 @@ impl TestCluster {
         self.etcd.as_ref().unwrap().etcdctl(arguments).unwrap()
     }
 
-    /// Replaces the connection with one whose calls time out quickly.
+    /// Replaces the connection with a connection whose calls time out quickly.
     pub(crate) async fn reconnect(&mut self, urls: Vec<String>) {
         let config = RemoteConfig {
             call_timeout: Duration::from_secs(2),

@@ -1,4 +1,6 @@
-//! Users and passwords, between two real clusters.
+//! Tests the copying of etcd's users, roles and passwords between two real clusters.
+//!
+//! Only a snapshot contains the hashes of passwords. So the tests also check that a cache predicts most changes without a snapshot.
 
 use std::sync::Arc;
 
@@ -129,14 +131,14 @@ async fn cache_and_standby_follow_any_sequence_of_changes() {
             )
             .await;
     }
-    // Granting a range again, or setting the password of a user without one, can need a snapshot.
+    // Two changes can need a snapshot: granting a range again, and setting the password of a user that has no password.
     assert!(snapshots < 30, "{snapshots} changes were not predicted");
 
     let (mut version, users) = source.read().await.unwrap();
-    let mut other = (*users).clone();
-    other.passwords.insert("root".into(), String::new());
-    (version.enabled, other.inventory.enabled) = (true, true);
-    let result = copy.copy((version, &other), || true).await;
+    let mut changed_users = (*users).clone();
+    changed_users.passwords.insert("root".into(), String::new());
+    (version.enabled, changed_users.inventory.enabled) = (true, true);
+    let result = copy.copy((version, &changed_users), || true).await;
     assert!(matches!(result, Err(UsersError::LocksOut)), "{result:?}");
     assert!(stored(&standby).await.1.passwords["root"] == users.passwords["root"]);
 }

@@ -1,4 +1,4 @@
-//! Verification of keys, and of users and roles.
+//! Tests the verification, which compares a standby's keys, users and roles with the home's while writes continue.
 
 mod pair;
 
@@ -48,14 +48,22 @@ async fn standby_is_equal_while_writes_continue() {
         let mut results = Vec::new();
         let options = parity();
         let pause = Duration::from_millis(10);
-        let each = |result: &Result<_, _>| {
+        let on_result = |result: &Result<_, _>| {
             results.push(result.clone().unwrap());
             if results.len() == 5 {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())
         };
-        continuous(&pair.home, &pair.standby, &options, pause, &quiet, each).await;
+        continuous(
+            &pair.home,
+            &pair.standby,
+            &options,
+            pause,
+            &quiet,
+            on_result,
+        )
+        .await;
         is_done.store(true, Ordering::Relaxed);
         results
     };

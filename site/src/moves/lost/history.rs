@@ -1,8 +1,9 @@
-//! The two sources of lost revisions: etcd's history, and a file that preserves them past a compaction.
+//! Reads lost revisions from etcd's history, and stores them in a file that outlasts a compaction.
 //!
-//! There is one file per divergence, named after the first lost revision, with one revision per line. It is
-//! appended to for as long as clients write to the former home. Revisions can be missing from it, so a
-//! reader must compare the number that it has read with the number that was lost.
+//! Lost revisions exist only in a former home's cluster after a failover. There is one file per divergence, named after the first
+//! lost revision, with one revision per line of JSON. The hub appends to the file for as long as clients write to the former home.
+//! The file lacks any revision that etcd compacted before it was saved, so a reader must compare the number of revisions that it
+//! has read with the number that was lost.
 
 use std::{
     collections::VecDeque,
@@ -25,13 +26,13 @@ use crate::role::record::with_timeout;
 
 const PAGE_REVISIONS: usize = 256;
 
-/// A million lost revisions of a kilobyte each.
+/// The size limit of a file: a million lost revisions of a kilobyte each.
 pub(super) const FILE_BYTES_MAX: u64 = 1 << 30;
 
 /// A revision that the new home does not have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostRevision {
-    /// Its number, which the new home uses for a different change.
+    /// The revision number, which the new home uses for a different change.
     pub revision: i64,
     /// Always `None`, because etcd stores no times. Part of the export format.
     pub time_unix: Option<u64>,
@@ -147,7 +148,7 @@ impl From<WatchError> for LostTailError {
     }
 }
 
-/// Reads etcd's history.
+/// Reads a range of revisions from etcd's history, through a watch.
 pub(super) struct History {
     changes: RangeChanges,
     buffer: VecDeque<Change>,
@@ -156,8 +157,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Opens the revisions from `base` to `last`. Reads the first batch, because etcd reports a compaction
-    /// only then.
+    /// Opens the revisions from `base` to `last`. It reads the first batch at once, because etcd reports a compaction only in the
+    /// first response of a watch.
     pub(super) async fn open(
         cluster: &Cluster,
         (base, last): (Revision, Revision),
@@ -224,12 +225,16 @@ fn lost_key(event: &Event) -> LostKey {
     LostKey {
         key: Blob(event.record.key().to_vec()),
         old: event.previous.as_ref().map(value),
-        new: (!is_delete).then(|| value(&event.record)),
+        new: if is_delete {
+            None
+        } else {
+            Some(value(&event.record))
+        },
         overwritten: None,
     }
 }
 
-/// A position in the file.
+/// A position in a file of lost revisions.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
     pub(super) path: PathBuf,
@@ -239,7 +244,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// The start of the file for the tail from `base` on.
+    /// Returns the start of the file in `dir` for the lost revisions from `base` on.
     pub(super) fn start(dir: &Path, base: Revision) -> Self {
         Self::start_of(dir.join(format!("lost-tail-{base}.jsonl")), base)
     }
@@ -281,7 +286,7 @@ impl Cursor {
                 .append(true)
                 .mode(0o600)
                 .open(&cursor.path)?;
-            // Removes what an interrupted append has left.
+            // Cut off whatever an interrupted append has left after the cursor.
             file.set_len(cursor.bytes)?;
             Ok(Arc::new(file))
         });
@@ -348,7 +353,7 @@ impl Cursor {
     }
 }
 
-/// Reads the file.
+/// Reads a file of lost revisions in pages.
 pub(super) struct FileReader {
     pub(super) cursor: Cursor,
     file: Arc<File>,
@@ -368,7 +373,7 @@ impl FileReader {
         opened.await
     }
 
-    /// Returns the next page, or none at the end. Not cancel-safe.
+    /// Returns the next page, or `None` at the end. Not cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<LostRevision>>, LostTailError> {
         let file = self.file.clone();
         let read = self
@@ -376,7 +381,7 @@ impl FileReader {
             .on_disk(move |mut cursor| Ok((cursor.read_page(&file)?, cursor)));
         let (page, cursor) = read.await?;
         self.cursor = cursor;
-        Ok((!page.is_empty()).then_some(page))
+        Ok(if page.is_empty() { None } else { Some(page) })
     }
 }
 

@@ -1,11 +1,50 @@
-//! The arbiter protocol as a state machine without I/O or a clock. Decision 0015 has the safety argument.
+//! The arbiter protocol, as a state machine without I/O or a clock. It lets a standby replace a failed home without an operator.
 //!
-//! The home holds a lease. It renews the lease by writing the arbiter's record, or by collecting a promise
-//! from every other site: a time for which that site will not take over. A standby claims the record, and
-//! takes over when both the last renewal that it saw and its own last promise have expired.
+//! A standby cannot distinguish a dead home from a network partition. So the home serves only while it holds a lease, and a standby
+//! waits until that lease must have expired. The *arbiter*, an etcd cluster or an object in a bucket, stores one [`Record`] that
+//! every site changes by compare-and-swap. Each site's elected hub runs one [`Machine`].
 //!
-//! Other programs can delete an object in a bucket, or restore an older one. So with a bucket, a site that has no lease
-//! writes only after it has watched the object stay unchanged for a whole lease (decision 0055).
+//! # One home at a time
+//!
+//! The home's lease is valid for `home_lease` from the moment when the home *sent* either
+//!
+//! - a write of the record that succeeded, or
+//! - a heartbeat to every other site, if each site responded with a *promise* not to take over during that time.
+//!
+//! The home renews the lease only while its own etcd commits *probes*, which are writes that create no revision.
+//!
+//! A standby takes over in three steps:
+//!
+//! 1. It writes a *claim* for a new epoch into the record. All later writes of the old home then fail.
+//! 2. It waits until the last renewal that it has read, and its own last promise, are older than `home_lease` plus 10 %. An
+//!    automatic failover waits for this before the claim too.
+//! 3. It starts the claimed epoch in its own cluster.
+//!
+//! The standby counts from when it received a message, and the home from when it sent the message. The home's lease therefore ends
+//! first, unless the two clock rates differ by more than 10 %.
+//!
+//! # No lost write
+//!
+//! Only the standby that the record names as *in sync* may take over automatically. In synchronous mode, the hub *releases* a
+//! revision to clients only after the *required* standbys have stored it. A standby is required if the record names it, or if a
+//! write in flight could make the record name it:
+//!
+//! - A new hub requires all standbys until its first write succeeds. That write makes every delayed earlier write fail.
+//! - To add a standby, the home first requires it as a *candidate*. The home then reads its own revision, and records the standby
+//!   once it has that revision.
+//! - To remove a standby, the home first changes the record, and stops requiring the standby afterwards.
+//!
+//! # A bucket as the arbiter
+//!
+//! Other programs can delete an object in a bucket, or restore an older version. So with a bucket, a site that has no lease renews
+//! or takes over only after it has watched the object stay unchanged for a whole lease period.
+//!
+//! # What must never happen
+//!
+//! - Two sites hold the lease at the same time.
+//! - The record names a standby as in sync and `synchronous`, although that standby lacks a released revision.
+//!
+//! Decisions 0015, 0034 and 0055 discuss the alternatives and the limits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +66,7 @@ use crate::{
     },
 };
 
-/// What the arbiter records.
+/// The record that the arbiter stores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) home: String,
@@ -35,9 +74,9 @@ pub(super) struct Record {
     pub(super) lease_ms: u32,
     /// The only site that may take over without an operator.
     pub(super) in_sync: Option<String>,
-    /// A revision that `in_sync` has stored. Used to detect that it was later restored from a backup.
+    /// A revision that the standby `in_sync` has stored. If that standby later has less, it was restored from a backup.
     pub(super) revision: i64,
-    /// `home` is taking over, and the previous home's lease may still be valid.
+    /// Whether `home` is still taking over. The previous home's lease may then still be valid.
     pub(super) claimed: bool,
     /// Whether `in_sync`, or the site that is taking over, has every revision that a client has seen.
     #[serde(default)]
@@ -48,7 +87,7 @@ pub(super) struct Record {
     writer: u64,
 }
 
-/// A request to the arbiter. A site has at most one in flight.
+/// A request to the arbiter. A site has at most one request in flight.
 #[derive(Clone, Debug)]
 pub(super) enum ArbiterRequest {
     Read,
@@ -60,12 +99,12 @@ pub(super) enum ArbiterRequest {
 
 #[derive(Clone, Debug)]
 pub(super) enum Response {
-    /// The record, if a hub has ever written one.
+    /// The current record, or `None` if no hub has ever written a record.
     Read(Option<Record>, Version),
     /// The bucket's object was deleted, or replaced with something else.
     Lost(Version),
     Written(Record, Version),
-    /// The arbiter grants nothing more, because another one replaces it.
+    /// The arbiter grants no more leases, because another arbiter replaces it.
     Closed,
     /// The request failed or conflicted. A write may still be applied later.
     Failed,
@@ -89,12 +128,12 @@ pub(crate) enum Claim {
     Operator(Epoch),
 }
 
-/// How far a standby is.
+/// How far a standby has mirrored the home.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    /// The last revision that it has stored, or zero if it is not a usable copy.
+    /// The last revision that the standby has stored, or zero if it is not a usable copy.
     pub(crate) position: Revision,
-    /// For how long it may stay at that position without lagging, because a large revision follows.
+    /// How long the standby may stay at `position` without counting as lagging, because a large revision follows.
     pub(crate) allowance: Duration,
 }
 
@@ -106,13 +145,13 @@ struct StandbyProgress {
     target: Option<Revision>,
     /// How long the standby has been behind `target`.
     lag: Duration,
-    /// The longest lag with which it has recently reached a target.
+    /// The longest lag with which the standby has recently reached a target. It decays with each target that is reached.
     recent_lag: Duration,
-    /// How much of [`Progress::allowance`] it has used at `position`.
+    /// How much of [`Progress::allowance`] the standby has used at `position`.
     allowance_used: Duration,
-    /// Whether it reached the previous target within half of `standby_timeout`.
+    /// Whether the standby reached the previous target within half of `standby_timeout`.
     is_current: bool,
-    /// When its last promise expires.
+    /// When the standby's last promise expires.
     promise: Option<Instant>,
 }
 
@@ -133,15 +172,15 @@ struct Leadership {
     last_probe: Instant,
     /// When the last successful write of the record was sent.
     renewed: Option<Instant>,
-    /// Until when no other site can have a lease, according to what this hub knew when the epoch or its driver started.
+    /// No other site can have a lease before this time, according to what this hub knew when it started to lead.
     sole_home_until: Option<Instant>,
-    /// The epoch of a later home that the record has named. A bucket may lose that record again.
+    /// The epoch of a later home that the record has named. It is remembered because a bucket may lose that record again.
     successor: Option<Epoch>,
     /// Whether `standbys` has every site that the topology record allows to take over.
     knows_all_sites: bool,
     standbys: BTreeMap<String, StandbyProgress>,
-    /// The standbys that the hub waits for: every one that is recorded as in sync, or that a pending
-    /// write could still record as in sync.
+    /// The standbys that the hub waits for: every standby that is recorded as in sync, or that a pending write could still record
+    /// as in sync.
     required: BTreeSet<String>,
     candidate: Option<Candidate>,
     /// The highest revision that the release policy has allowed at a probe.
@@ -150,6 +189,7 @@ struct Leadership {
     head: Option<Revision>,
 }
 
+/// One site's state in the arbiter protocol, as the home or as a standby.
 pub(super) struct Machine {
     config: FailoverConfig,
     timeouts: Timeouts,
@@ -176,7 +216,7 @@ pub(super) struct Machine {
     pub(super) closes_until: Option<Instant>,
     /// The epoch and the end of the lease that this hub had before it restarted its driver.
     pub(super) kept_lease: Option<(Epoch, Instant)>,
-    /// When a heartbeat of the newest epoch has last arrived.
+    /// When the last heartbeat of the newest epoch arrived.
     last_heartbeat: Option<Instant>,
     /// The latest expiry of any lease that another process obtained by writing the record.
     renewals_expire: Instant,
@@ -184,7 +224,7 @@ pub(super) struct Machine {
     promises_expire: Instant,
     /// When a hub of the home's site was last known to be running.
     home_seen: Option<Instant>,
-    /// When a majority of the hubs of the home's site last answered, if that site can lose a machine.
+    /// When a majority of the home's hubs last responded. Set only if the home has at least three hubs.
     majority_seen: Option<Instant>,
     /// The takeover in progress, and the topology record that its epoch is derived from.
     claim: Option<(Claim, Topology)>,
@@ -192,12 +232,14 @@ pub(super) struct Machine {
     pub(super) auth: Option<bool>,
     /// The standbys that have reported that they cannot take over, or that they are slow.
     pub(super) unable: BTreeSet<String>,
-    /// The standbys that are about to stop, or have only just been added. The home does without them before they lag.
+    /// The standbys that are about to stop, or have only just been added. The home stops waiting for them at once, and not only
+    /// after `standby_timeout`.
     pub(super) stopping: BTreeSet<String>,
 }
 
 impl Machine {
-    /// `writer` is a random number. The site's previous hub must have lost the election before `now`.
+    /// Creates the machine for a newly elected hub. `writer` is a random number that identifies this process in the record. The
+    /// site's previous hub must have lost the election before `now`.
     pub(super) fn new(
         (config, timeouts): (FailoverConfig, Timeouts),
         region: String,
@@ -264,7 +306,8 @@ impl Machine {
         self.config.arbiter == ArbiterKind::Bucket
     }
 
-    /// Whether the responses have been frequent enough to show every version of the record that has lasted for a lease.
+    /// Whether the arbiter has responded often enough that this site has seen every version of the record that lasted for a lease
+    /// period. Only a bucket needs this, because its object can return to an earlier version.
     fn is_watching(&self, now: Instant) -> bool {
         let gap_max = self.lease() * 3 / 4;
         !self.may_go_back() || self.last_response.is_some_and(|at| now - at <= gap_max)
@@ -274,14 +317,15 @@ impl Machine {
     fn sole_home_until(&self, epoch: Epoch) -> Option<Instant> {
         match self.kept_lease {
             Some((kept_epoch, end)) if kept_epoch == epoch => Some(end),
-            // A site that has claimed the record has already waited.
+            // This site takes over by a claim, and has already waited for the previous lease to expire.
             _ if self.own_claim().is_some() => None,
-            // The home that has sent this heartbeat has handed over since, and so has given up its lease.
+            // This site is the target of a switchover. The home that sent the last heartbeat has handed over since, and so has
+            // given up its lease.
             _ => self.last_heartbeat.map(|at| at + self.lease()),
         }
     }
 
-    /// Copies the role from the site's state machine. Apply the new policy before the hub gets that role.
+    /// Copies the role from the site's role machine. The caller must publish the new policy before the hub serves in that role.
     pub(super) fn set_role(&mut self, now: Instant, site: &SiteMachine) {
         (self.epoch, self.is_standby) = (site.epoch(), site.stage() == Stage::Following);
         let home = site.own_epoch_record();
@@ -323,7 +367,7 @@ impl Machine {
         });
     }
 
-    /// Returns what the hub may release.
+    /// Returns the end of the home's lease, and the standbys that must store a revision before clients may see it.
     pub(super) fn policy(&self) -> Policy {
         let continues = self.config.continue_without_standby;
         if !self.config.has_arbiter() {
@@ -352,11 +396,12 @@ impl Machine {
         }
     }
 
+    /// Returns the end of this site's lease as the home: the later of what its last write and the promises give.
     pub(super) fn lease_end(&self) -> Option<Instant> {
-        let leadership = self
-            .leadership
-            .as_ref()
-            .filter(|_| self.superseded_by().is_none())?;
+        let leadership = self.leadership.as_ref()?;
+        if self.superseded_by().is_some() {
+            return None;
+        }
         let renewed = leadership.renewed.map(|sent| sent + self.lease());
         self.promised_until(leadership).max(renewed)
     }
@@ -366,9 +411,9 @@ impl Machine {
         if !leadership.may_count_promises() {
             return None;
         }
-        // An operator can make any site take over, so the earliest promise counts, and a missing one gives no lease.
+        // An operator can make any site take over. So the earliest promise counts, and there is no lease if any promise is missing.
         let promises = leadership.standbys.values().map(|standby| standby.promise);
-        // Without another site, nobody has to promise anything.
+        // If there is no other site, no promise is needed, and the lease counts from the last probe.
         promises
             .min()
             .unwrap_or(Some(leadership.last_probe + self.lease()))
@@ -383,7 +428,7 @@ impl Machine {
             .collect()
     }
 
-    /// Whether a read can wait for `arbiter_read_interval`, because no lease is about to expire.
+    /// Whether the next read can wait for `arbiter_read_interval`, because the home's lease is not about to expire.
     pub(super) fn can_delay_reads(&self, now: Instant) -> bool {
         if self.is_closed {
             return true;
@@ -391,8 +436,8 @@ impl Machine {
         if self.leadership.is_some() {
             return self.lease_end() > Some(now + self.lease() / 2);
         }
-        // A standby starts to count when it reads a renewal, so each delayed read can delay a failover. That is worth it
-        // only where reads cost money.
+        // A standby starts its wait when it reads a renewal, so each delayed read can delay a failover. That price is worth paying
+        // only with a bucket, where reads cost money.
         self.config.arbiter == ArbiterKind::Bucket
             && self.record.is_some()
             && !self.is_claiming()
@@ -423,7 +468,11 @@ impl Machine {
         self.config.is_synchronous() && !self.config.continue_without_standby
     }
 
-    /// Handles a probe of the home's etcd. Send the next probe only after applying the new policy.
+    /// Handles a successful probe, which found the home's etcd at `revision`. Updates each standby's lag, and chooses the next
+    /// standby to record as in sync.
+    ///
+    /// The caller must publish the new policy before it sends the next probe. That probe's revision becomes the candidate's
+    /// barrier, so the hub must already be waiting for the candidate by then.
     pub(super) fn handle_probe(
         &mut self,
         now: Instant,
@@ -436,7 +485,7 @@ impl Machine {
         let Some(leadership) = &mut self.leadership else {
             return;
         };
-        // Limited, so that a stall of the home does not count as lag.
+        // The elapsed time is capped, so that a stall of the home does not count as lag of the standbys.
         let elapsed = (now - std::mem::replace(&mut leadership.last_probe, now))
             .min(self.timeouts.arbiter_interval * 2);
         let stored = required.releasable_revision(
@@ -475,7 +524,8 @@ impl Machine {
             leadership.standbys[region].lag >= timeout || self.stopping.contains(region)
         });
         if let Some(candidate) = &mut leadership.candidate {
-            // Revisions up to this one may have been released without the candidate, so it must store them first.
+            // Revisions up to `revision` may have been released without the candidate, so the candidate must store them before it
+            // is recorded as in sync.
             candidate.barrier.get_or_insert(revision);
         } else if self.is_connected {
             leadership.choose_candidate(
@@ -489,8 +539,8 @@ impl Machine {
         }
     }
 
-    /// Counts the home's etcd as healthy although a probe is late, because it works on a large call of a client.
-    /// That call would block the standby's etcd just the same.
+    /// Counts the home's etcd as healthy although a probe is late, for example because etcd is executing a large call of a client.
+    /// A failover would not help, because the same call would block the standby's etcd too.
     pub(super) fn handle_busy(&mut self, now: Instant) {
         if let Some(leadership) = &mut self.leadership {
             leadership.last_probe = now;
@@ -509,7 +559,7 @@ impl Machine {
         })
     }
 
-    /// Answers a heartbeat with the time for which this site will not take over.
+    /// Responds to a heartbeat with the time for which this site will not take over, or with `None` to give no promise.
     pub(super) fn promise(&mut self, now: Instant, heartbeat: Heartbeat) -> Option<Duration> {
         if !self.config.has_arbiter() {
             return None;
@@ -521,11 +571,11 @@ impl Machine {
             self.handle_home_running(now);
         }
         let can_replace = heartbeat.stalled && self.is_connected && self.is_in_sync();
-        // A site that is, or is becoming, a later home must not keep an earlier one alive.
+        // A site that is, or is becoming, a later home must not extend the lease of an earlier home.
         if is_outdated || can_replace || !self.is_standby || self.is_claiming() {
             return None;
         }
-        // The home counts from when it sent the heartbeat, so its lease ends before this.
+        // The home counts from when it sent the heartbeat, so its lease ends before `promises_expire`.
         self.promises_expire = now + with_drift(lease);
         Some(lease)
     }
@@ -535,7 +585,7 @@ impl Machine {
         self.home_seen = self.home_seen.max(Some(at));
     }
 
-    /// Notes that `running` of the home's `hubs` have answered.
+    /// Records that `running` of the home's hubs have responded, out of a total of `hubs`.
     pub(super) fn handle_hubs_running(&mut self, now: Instant, running: usize, hubs: usize) {
         self.handle_home_running(now);
         if hubs >= 3 && running > hubs / 2 {
@@ -548,7 +598,7 @@ impl Machine {
         now + with_drift(self.lease()) > self.promises_expire + self.timeouts.arbiter_interval * 2
     }
 
-    /// Returns the home, if it is quiet and this site may have to replace it.
+    /// Returns the home's region, if this site has stopped giving it promises and is the standby that would replace it.
     pub(super) fn quiet_home(&self, now: Instant) -> Option<&str> {
         if !(self.is_standby && self.is_in_sync() && self.is_home_quiet(now)) {
             return None;
@@ -556,8 +606,8 @@ impl Machine {
         Some(&self.record()?.home)
     }
 
-    /// Whether the home's site is running, and has not yet used up its time for elections. Safety does not depend
-    /// on this.
+    /// Whether a failover should wait, because the home's site is running and may only be holding an election. This only delays a
+    /// claim, so safety does not depend on it.
     fn may_home_recover(&self, now: Instant) -> bool {
         planted!(ReplacesElectingHome, return false);
         self.home_seen
@@ -565,7 +615,7 @@ impl Machine {
             && now < self.renewals_expire.max(self.promises_expire) + self.wait_for_home(now)
     }
 
-    /// How long a home whose site is running may be without a lease.
+    /// Returns how long a standby waits beyond the lease while the home's site is running.
     pub(super) fn wait_for_home(&self, now: Instant) -> Duration {
         planted!(ReplacesHomeWithMajority, return self.timeouts.election_wait);
         let has_majority = self
@@ -614,6 +664,7 @@ impl Machine {
             .is_some_and(|record| record.in_sync.as_ref() == Some(&self.region))
     }
 
+    /// Whether every lease that another site got from the arbiter, or from this site's promises, has certainly expired.
     fn have_leases_expired(&self, now: Instant) -> bool {
         planted!(IgnoresPromises, return now >= self.renewals_expire);
         self.is_watching(now) && now >= self.renewals_expire.max(self.promises_expire)
@@ -624,10 +675,12 @@ impl Machine {
         self.leadership.is_none() && self.is_connected && now < self.renewals_expire
     }
 
+    /// Returns the epoch that this site has claimed in the record, unless the site has seen a later epoch.
     fn own_claim(&self) -> Option<Epoch> {
         let record = self.record()?;
-        (record.claimed && record.home == self.region && record.epoch >= self.epoch)
-            .then_some(record.epoch)
+        let is_own_claim =
+            record.claimed && record.home == self.region && record.epoch >= self.epoch;
+        is_own_claim.then_some(record.epoch)
     }
 
     /// Whether this site should take over now, or finish a takeover that was interrupted.
@@ -649,11 +702,12 @@ impl Machine {
 
     /// Returns the epoch with which this site may now take over.
     pub(super) fn granted_epoch(&self, now: Instant) -> Option<Epoch> {
-        // The claim stops further renewals, but the old home serves until its last one has expired.
-        self.own_claim().filter(|_| self.have_leases_expired(now))
+        // The claim stops further renewals, but the old home serves until its last renewal has expired.
+        let epoch = self.own_claim()?;
+        self.have_leases_expired(now).then_some(epoch)
     }
 
-    /// Returns the next request. Check afterwards that this hub is still elected.
+    /// Returns the next request to the arbiter. Before it sends the request, the caller must check that this hub is still elected.
     pub(super) fn request(&self, now: Instant) -> ArbiterRequest {
         let record = match &self.leadership {
             _ if !self.is_connected => None,
@@ -664,12 +718,13 @@ impl Machine {
             None => self.claim_record(now),
         };
         record.map_or(ArbiterRequest::Read, |record| {
-            // Conditional, so that of a renewal and a claim that race, only one succeeds.
+            // The write is conditional, so if a renewal and a claim race, only one of them succeeds.
             ArbiterRequest::Write(record, self.version.clone())
         })
     }
 
-    /// Whether the home wants to close the arbiter, and can do without it: promises are then its only lease.
+    /// Whether the home should close the arbiter now. It may do so only while all other sites give promises, because promises are
+    /// its only source of a lease until the next arbiter works.
     fn may_close(&self, now: Instant, leadership: &Leadership) -> bool {
         let is_own = |record: &Record| record.writer == self.writer && !record.claimed;
         self.closes_until > Some(now)
@@ -694,22 +749,30 @@ impl Machine {
         }
     }
 
+    /// Returns the claim to write, if a takeover is in progress, is still allowed, and has not been written yet.
     fn claim_record(&self, now: Instant) -> Option<Record> {
-        let (claim, topology) = self.claim.as_ref().filter(|_| self.own_claim().is_none())?;
+        let (claim, topology) = self.claim.as_ref()?;
+        if self.own_claim().is_some() {
+            return None;
+        }
         let is_allowed = match claim {
             Claim::Automatic(at) => {
                 let record = self.record()?;
-                // A recovery starts an epoch without the arbiter, whose record then says nothing about the standbys.
+                // A recovery starts an epoch without the arbiter. A record from before that epoch says nothing about which standby
+                // is in sync now.
                 let last_failover = topology.succession.iter().rfind(|entry| entry.lossy);
                 self.should_take_over(now)
-                    // A standby with less than it once had has lost writes that were acknowledged.
+                    // A standby that has fewer revisions than the record states has lost acknowledged writes.
                     && at.get() >= record.revision
                     && last_failover.is_none_or(|entry| entry.epoch <= record.epoch)
             }
             Claim::Operator(epoch) => self.highest_epoch() <= *epoch,
         };
         let epoch = topology.claimable_epoch(self.highest_epoch(), &self.region);
-        is_allowed.then(|| Record {
+        if !is_allowed {
+            return None;
+        }
+        Some(Record {
             claimed: true,
             synchronous: matches!(claim, Claim::Automatic(_))
                 && self.config.is_synchronous()
@@ -718,6 +781,7 @@ impl Machine {
         })
     }
 
+    /// Returns the record that the home should write now, or `None` if no write is due or allowed.
     fn renewal(&self, now: Instant, leadership: &Leadership) -> Option<Record> {
         let old = self.record();
         // A claimed record must not be renewed before the previous home's lease has expired. The hub that
@@ -730,13 +794,14 @@ impl Machine {
         let mut record = self.new_record(leadership.epoch);
         let is_sole_home = self.lease_end().max(leadership.sole_home_until) > Some(now);
         if self.may_go_back() && !is_sole_home {
-            // The lost object may have named a later home.
+            // The lost object may have named a later home, so a home without a lease must not replace it.
             if self.is_object_lost {
                 return None;
             }
-            // The object may be an older one, which the current home is about to overwrite.
+            // The object may be a restored older version, which the current home is about to overwrite.
             if !self.have_leases_expired(now) {
-                // A claim gives no lease, but it stops an earlier home that has renewed such an object.
+                // If the object names an earlier home, write a claim meanwhile. A claim gives this site no lease, but it stops that
+                // earlier home from renewing.
                 let names_earlier_home =
                     old.is_some_and(|old| old.epoch < leadership.epoch && old.home != self.region);
                 record.claimed = true;
@@ -752,7 +817,8 @@ impl Machine {
             record.synchronous = self.config.is_synchronous()
                 && (leadership.standbys[region].is_current
                     || old.is_some_and(|old| old.synchronous));
-            // No standby has stored more than the home. A forged revision would otherwise prevent all failovers.
+            // Cap the recorded revision at the home's own, because no standby can have stored more. A forged revision would
+            // otherwise prevent all failovers.
             let recorded = old.map_or(0, |old| old.revision);
             let recorded = leadership
                 .head
@@ -785,11 +851,11 @@ impl Machine {
         };
         let stays =
             !self.is_lost(region) || self.waits_for_standby() || leadership.candidate.is_some();
-        leadership
-            .required
-            .contains(region)
-            .then_some(region)
-            .filter(|_| stays)
+        if stays && leadership.required.contains(region) {
+            Some(region)
+        } else {
+            None
+        }
     }
 
     /// Handles the response to the request that was sent at `sent`.
@@ -810,7 +876,8 @@ impl Machine {
                     .as_mut()
                     .filter(|leadership| leadership.epoch == record.epoch && !record.claimed)
                 {
-                    // Not `now`: a standby may have read the record, and begun to count, before the response arrived.
+                    // The lease counts from `sent` and not from `now`. A standby may have read the record, and begun its wait,
+                    // before the response arrived.
                     leadership.renewed = Some(sent);
                     // The version has changed, so no delayed write can record another standby.
                     leadership.required = leadership.required_after(&record);
@@ -824,6 +891,7 @@ impl Machine {
         self.last_response = Some(now);
     }
 
+    /// Stores the result of a read. If another process has written the record, this site's wait for that lease starts again.
     fn handle_read(&mut self, now: Instant, record: Option<Record>, version: Version) {
         let has_changed = (&record, &version) != (&self.record, &self.version);
         let is_own = record
@@ -849,7 +917,8 @@ impl Machine {
 }
 
 impl Leadership {
-    /// Whether the record can name no site as in sync that is missing from `standbys` (decision 0034).
+    /// Whether promises can give this home a lease. That requires `standbys` to contain every site that the record can name as in
+    /// sync. Otherwise a site that was never asked for a promise could take over (decision 0034).
     fn may_count_promises(&self) -> bool {
         planted!(NewHubNeedsArbiter, return self.renewed.is_some());
         planted!(IgnoresRemovedSite, return true);
@@ -860,10 +929,17 @@ impl Leadership {
         now - self.last_probe <= timeouts.probe_validity
     }
 
-    /// Chooses a candidate if no standby is in sync, if `in_sync` is `stopping` or lags by at least `lag_max`, or if it is
-    /// `unable` to take over and another standby is not. The candidate is the most advanced standby that keeps up with the home.
+    /// Chooses the next standby to record as in sync, if a change is needed. The candidate is the most advanced standby that keeps
+    /// up with the home.
     ///
-    /// All far standbys lag. So that they do not keep replacing each other, the limit grows with the candidate's own lag.
+    /// A change is needed if:
+    ///
+    /// - no standby is in sync,
+    /// - the standby `in_sync` is `stopping`, or lags by at least `lag_max`, or
+    /// - the standby `in_sync` is `unable` to take over, and the candidate is able to.
+    ///
+    /// Distant standbys always lag. The limit grows with the candidate's own lag, so that two distant standbys do not keep
+    /// replacing each other.
     fn choose_candidate(
         &mut self,
         in_sync: Option<&String>,
@@ -897,9 +973,11 @@ impl Leadership {
         }
     }
 
+    /// Returns the candidate's region, once the candidate has stored the revision of its barrier.
     fn ready_candidate(&self) -> Option<&String> {
         let Candidate { region, barrier } = self.candidate.as_ref()?;
-        (self.standbys[region].position >= (*barrier)?).then_some(region)
+        let has_reached_barrier = self.standbys[region].position >= (*barrier)?;
+        has_reached_barrier.then_some(region)
     }
 
     /// Returns the standbys that the hub must wait for once `written` is stored.

@@ -1,24 +1,27 @@
-//! Estimates the round trips to the arbiter's members from the durations of requests.
+//! Estimates the round trips to the members of the arbiter, the etcd cluster that records which site is the home.
+//!
+//! The arbiter's client derives its request timeout from the longest round trip, so that a distant arbiter does not look broken.
 
 use std::{collections::VecDeque, time::Duration};
 
-/// The shortest of this many durations counts. The others may include a handshake, a lost packet or a pause.
+/// The number of durations kept per member. The shortest is the estimate, because the others may include a handshake, a lost packet
+/// or a pause.
 const SAMPLES: usize = 8;
 
-/// The first request waits for the connection, so it says little.
+/// The number of durations that an estimate needs. The first request also waits for the connection, so its duration is too long.
 const SAMPLES_MIN: usize = 2;
 
-/// The last durations, for each member.
+/// The durations of the latest requests to each member, newest first.
 #[derive(Default)]
 pub(super) struct RoundTrips(Vec<VecDeque<Duration>>);
 
 impl RoundTrips {
-    /// Sets the number of members. The durations of a member that was replaced are gone after [`SAMPLES`] more.
+    /// Sets the number of members. If a member was replaced, its old durations are gone after [`SAMPLES`] more requests.
     pub(super) fn resize(&mut self, members: usize) {
         self.0.resize_with(members, VecDeque::new);
     }
 
-    /// Notes the duration of a request that `member` has served without the other members.
+    /// Records the duration of a request that `member` has served without contacting the other members.
     pub(super) fn record(&mut self, member: usize, duration: Duration) {
         if member >= self.0.len() {
             self.resize(member + 1);

@@ -1,6 +1,10 @@
-//! Where the arbiter keeps its two entries: in an etcd cluster, or in a bucket (decision 0055).
+//! The storage of the arbiter: an etcd cluster, or objects in a bucket (decision 0055).
 //!
-//! Both stores offer a read and a compare-and-swap. The protocol in `machine` needs nothing else.
+//! The arbiter has two entries: the record that names the home, and the operator's pause of automatic failover. Both stores offer a
+//! read and a compare-and-swap of an entry, and the protocol in `machine` needs nothing else.
+//!
+//! A bucket needs more care than etcd. Other programs can delete or replace an object, and an object's version is often only a hash
+//! of its contents. So each value is wrapped in an [`Envelope`] with the object's name and a random number.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,21 +19,22 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{ARBITER_PREFIX, ArbiterKind};
 
-/// The value that replaces the record of an arbiter that must grant nothing more.
+/// The value that replaces the record when the arbiter is closed. A closed arbiter never grants a lease again.
 pub(super) const CLOSED: &str = "closed";
 
-/// The time for a request to a bucket that no lease depends on.
+/// The timeout for requests to a bucket that the home's lease does not depend on.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a hub confirms that it could write to the bucket. A standby would otherwise find out in a failover.
+/// How often a hub confirms that it could write to the bucket. Otherwise a standby would notice missing permissions only during a
+/// failover.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A hub's connections to the arbiter. The default is no arbiter.
 #[derive(Clone, Default)]
 pub struct Arbiter {
-    /// Differs between the arbiters that an installation has had.
+    /// Identifies this arbiter among all arbiters that the installation has had.
     pub(crate) generation: i64,
-    /// All lead to the same entries.
+    /// The etcd members, or the one bucket. Every endpoint gives access to the same entries.
     pub(crate) endpoints: Vec<Endpoint>,
 }
 
@@ -150,9 +155,11 @@ impl Endpoint {
             .transact(&[Guard::ModifiedAt { key, revision }], &[put])
             .await
             .map_err(|error| error.to_string())?;
-        Ok(result
-            .succeeded
-            .then_some(Version::Key(result.header.revision)))
+        Ok(if result.succeeded {
+            Some(Version::Key(result.header.revision))
+        } else {
+            None
+        })
     }
 }
 
@@ -191,7 +198,8 @@ pub struct Bucket {
     pub(crate) url: String,
     /// The name of the record's object. The other names start with it.
     object: String,
-    /// If the environment is unusable, every request fails. The hub must still run, because promises can renew its lease.
+    /// The client, or the reason why the environment provides none. Every request then fails, but the hub must still run, because
+    /// the other sites' promises can renew the home's lease.
     store: Result<Arc<dyn ConditionalStore>, String>,
     last_write: Arc<Mutex<Option<WriteOutcome>>>,
 }
@@ -205,7 +213,7 @@ struct WriteOutcome {
 /// The contents of an object.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
-    /// The object's own name, so that a copy of another object is not mistaken for this one.
+    /// The object's own name, so that a copy of another object is not mistaken for this object.
     object: String,
     /// Makes every write differ from all others. An ETag is often a hash of the contents, so a standby would not notice
     /// a renewal with the same contents, and its claim would succeed against a live home.
@@ -236,7 +244,7 @@ impl Bucket {
     pub async fn prepare(&self) -> Result<(), String> {
         meridian_bucket::probe(&*self.store.clone()?).await?;
         with_timeout(self.write(Entry::Record, None, &Version::Absent)).await?;
-        // The home's first renewal must not be throttled.
+        // Wait out the bucket's limit on the write rate, so that the home's first renewal is not throttled.
         sleep(WRITE_INTERVAL).await;
         Ok(())
     }
@@ -255,12 +263,13 @@ impl Bucket {
         .await
     }
 
-    /// Why this hub's last write has failed.
+    /// Returns the error of this hub's last write, if that write has failed.
     pub(crate) fn write_error(&self) -> Option<String> {
         self.last_write.lock().as_ref()?.error.clone()
     }
 
-    /// Updates [`Self::write_error`], unless a recent write has succeeded. It sends a write whose condition is false.
+    /// Checks that this hub may write, and updates [`Self::write_error`]. The check is a write whose condition is false. It is
+    /// skipped if a recent write has succeeded.
     pub(crate) async fn check_access(&self) {
         let is_confirmed = self.last_write.lock().as_ref().is_some_and(|last| {
             last.error.is_none() && last.time.elapsed() < ACCESS_CHECK_INTERVAL
@@ -281,7 +290,7 @@ impl Bucket {
         self.note_write(result.err());
     }
 
-    /// Notes the outcome of a write. A caller that gives up waiting must do that itself.
+    /// Records the outcome of a write. A caller that stops waiting for a write must call this function itself.
     pub(super) fn note_write(&self, error: Option<String>) {
         let time = Instant::now();
         *self.last_write.lock() = Some(WriteOutcome { time, error });

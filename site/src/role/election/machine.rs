@@ -1,14 +1,24 @@
-//! The state machine of a hub election. It has no I/O; times are durations on this hub's monotonic clock.
+//! The state machine that elects one of a site's hubs. It has no I/O, and its times are durations on this hub's monotonic clock.
 //!
-//! etcd stores one ticket at a time, and tickets are never reused. A hub that reads its own ticket is elected
-//! for `hub_lease`, counted from when it sent the read. After storing a new ticket, a hub waits until no
-//! earlier ticket can be valid. Safety depends only on these rules. The rest affects how soon a hub is elected.
+//! etcd stores one *election lease*. A hub claims the lease by granting it with a *ticket*, a random number that is never reused.
+//! Two hubs must never be elected at the same time. Safety depends only on these rules:
+//!
+//! 1. Every hub reads the lease linearizably, several times a second.
+//! 2. A hub that reads its own ticket is elected for `hub_lease`, counted from when it *sent* the read.
+//! 3. After it first reads a new ticket of its own, a hub waits for `hub_lease` plus 10 %. All reads of earlier tickets were sent
+//!    before that moment, so their validity has ended after the wait, even if clock rates differ by 10 %.
+//! 4. A hub skips that wait if an earlier read still keeps it elected, because no other ticket can have become valid meanwhile.
+//! 5. A hub that resigns stops serving, and then leaves a *release token*. Only one hub can take the token. That hub treats its
+//!    last read as if it had shown its own ticket, so that rule 4 applies.
+//!
+//! Everything else decides when a hub replaces another hub's ticket, which affects only availability. A wrong suspicion replaces
+//! the elected hub, but never elects two.
 
 use std::time::Duration;
 
 use crate::config::{Timeouts, with_drift};
 
-/// The delay between grants while etcd is full, because etcd logs a warning for each one that it rejects.
+/// The delay between grants while etcd is full, because etcd logs a warning for each grant that it rejects.
 const FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A random number that identifies one claim.
@@ -18,9 +28,9 @@ pub(super) type Ticket = u32;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
     pub(super) ticket: Ticket,
-    /// It was not renewed for a second.
+    /// The lease was not renewed for a second.
     pub(super) is_idle: bool,
-    /// Its holder has resigned and left a release token.
+    /// The lease's holder has resigned and left a release token.
     pub(super) is_released: bool,
 }
 
@@ -31,9 +41,10 @@ pub(crate) struct Candidacy {
     pub(crate) delay: Duration,
     /// Whether this hub serves if etcd is too full to grant the lease.
     pub(crate) is_fallback: bool,
-    /// Whether this hub replaces one that still renews the lease, once that one has had time to attract the nodes.
+    /// Whether this hub replaces a holder that still renews the lease, because more nodes reach this hub. The holder first gets
+    /// time for the nodes to find it.
     pub(crate) deposes: bool,
-    /// Whether the hub whose ticket this one has been reading is known to have ended, so that it need not become idle.
+    /// Whether the holder's process is known to have ended. This hub then replaces it without waiting for the lease to become idle.
     pub(crate) is_holder_gone: bool,
 }
 
@@ -47,7 +58,7 @@ pub(crate) enum ElectionRole {
     Candidate,
     /// This hub was elected and has seen no successor.
     Elected,
-    /// etcd is full, so no hub can be elected. This one serves without a guarantee that no other does.
+    /// etcd is full, so no hub can be elected. This hub serves without a guarantee that no other hub does.
     Fallback,
 }
 
@@ -99,7 +110,7 @@ impl Machine {
         self.ticket.is_some()
     }
 
-    /// The ticket of another hub that the last read has shown.
+    /// Returns the ticket of the other hub that held the lease at the latest read that showed one.
     pub(super) fn holder(&self) -> Option<Ticket> {
         self.holder.map(|(ticket, _)| ticket)
     }
@@ -123,7 +134,8 @@ impl Machine {
         self.last_read.unwrap_or_default().0
     }
 
-    /// Handles the response to a read. The read must have been `sent` after the previous response arrived.
+    /// Handles the response to a read, and returns what to send to etcd, if anything. The read must have been `sent` after the
+    /// previous response arrived. A claim uses `fresh_ticket`.
     pub(super) fn observe(
         &mut self,
         (sent, now): (Duration, Duration),
@@ -150,10 +162,14 @@ impl Machine {
             if !keeps_role {
                 self.role = ElectionRole::Waiting;
             }
-            // The lease is also absent for a moment while another hub replaces it.
+            // The lease is also absent for a moment while another hub replaces it, so it counts as vacant only from the second such
+            // read on. A hub that has just started does not wait for that.
             let is_vacant = previous.is_none() || now > vacant_since;
             let grants = (self.has_ticket() || may_claim && is_vacant) && now >= self.next_grant;
-            return grants.then(|| Command::Grant(self.claim(fresh_ticket)));
+            if grants {
+                return Some(Command::Grant(self.claim(fresh_ticket)));
+            }
+            return None;
         };
         if self.ticket == Some(lease.ticket) {
             self.confirm(sent, now);
@@ -170,7 +186,8 @@ impl Machine {
             _ => 0,
         };
         self.holder = Some((lease.ticket, reads));
-        self.vacant_since = (lease.is_idle || lease.is_released).then_some(vacant_since);
+        let is_abandoned = lease.is_idle || lease.is_released;
+        self.vacant_since = is_abandoned.then_some(vacant_since);
         if may_claim && lease.is_released {
             return Some(Command::TakeToken(lease.ticket));
         }
@@ -178,25 +195,31 @@ impl Machine {
         let is_overdue = lease.is_idle && now + self.timeouts.election_interval >= due;
         let deposes = candidacy.deposes && self.has_had_its_chance(reads);
         let replaces = may_claim && (is_overdue || deposes || candidacy.is_holder_gone);
-        replaces.then(|| Command::Replace(self.claim(fresh_ticket)))
+        if replaces {
+            Some(Command::Replace(self.claim(fresh_ticket)))
+        } else {
+            None
+        }
     }
 
-    /// Whether a hub whose ticket this many `reads` have shown is elected, and nodes have had time to find it.
+    /// Whether a holder whose ticket has appeared in this many `reads` has been elected for long enough that nodes could find it.
     ///
-    /// Nodes are also stranded while no hub is elected, so a candidate must never be deposed. Reads measure its
-    /// time better than the clock does, because a slow etcd delays its election as much as it delays them.
+    /// Nodes also lack a hub while no hub is elected. If candidates could be deposed for that, they would replace each other
+    /// forever. The number of reads measures the holder's time better than the clock does, because a slow etcd delays its election
+    /// as much as it delays the reads.
     fn has_had_its_chance(&self, reads: u32) -> bool {
         planted!(DeposesCandidate, return true);
         self.timeouts.election_interval * reads
             >= with_drift(self.timeouts.hub_lease) + self.timeouts.stranded_after
     }
 
+    /// Handles a read that has shown this hub's own ticket.
     fn confirm(&mut self, sent: Duration, now: Duration) {
         // Before `exclusive_until`, no other hub's ticket can have become valid, so there is no need to wait.
         let ready_at = if now < self.exclusive_until {
             sent
         } else {
-            // Every read of an earlier ticket was sent before `now`, so its validity has ended by then.
+            // Every read of an earlier ticket was sent before `now`, so the validity of those reads has ended after this wait.
             now + with_drift(self.timeouts.hub_lease)
         };
         planted!(ElectedWithoutWaiting, self.ready_at = Some(sent));
@@ -217,14 +240,16 @@ impl Machine {
         fresh_ticket
     }
 
-    /// Call after revoking the release token. No other hub can be elected for `hub_lease` after the last read
-    /// was sent, so this hub skips the wait if it reads its new ticket within that time.
+    /// Takes over from a hub that has resigned. Call this after revoking its release token.
+    ///
+    /// No other hub can be elected for `hub_lease` after the last read was sent, so this hub skips the wait if it reads its new
+    /// ticket within that time.
     pub(super) fn inherit(&mut self, fresh_ticket: Ticket) -> Command {
         self.exclusive_until = self.last_sent() + self.timeouts.hub_lease;
         Command::Replace(self.claim(fresh_ticket))
     }
 
-    /// etcd has rejected a grant because it is full.
+    /// Handles a grant that etcd has rejected because it is full.
     pub(super) fn handle_no_space(&mut self, now: Duration, candidacy: Candidacy) {
         self.resign();
         self.next_grant = now + FULL_RETRY_DELAY;
@@ -233,13 +258,18 @@ impl Machine {
         }
     }
 
-    /// Gives up the ticket. Returns it if this hub was elected with it. The caller may then grant one release
-    /// token for that ticket.
+    /// Gives up the ticket. Returns the ticket if this hub was elected with it. The caller may then grant one release token for
+    /// that ticket.
     pub(super) fn resign(&mut self) -> Option<Ticket> {
         let was_elected = std::mem::take(&mut self.role) == ElectionRole::Elected;
         let was_confirmed = self.ready_at.take().is_some();
         self.exclusive_until = Duration::ZERO;
-        // A candidate's token would let the successor skip the wait for an earlier hub that may still serve.
-        self.ticket.take().filter(|_| was_elected && was_confirmed)
+        // A candidate must leave no token. Its successor would skip the wait, although an earlier hub may still serve.
+        let ticket = self.ticket.take();
+        if was_elected && was_confirmed {
+            ticket
+        } else {
+            None
+        }
     }
 }

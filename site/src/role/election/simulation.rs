@@ -1,5 +1,7 @@
-//! Runs three hubs against a model of etcd's leases, with crashes, freezes, clock drift, lost and late
-//! messages, and a client that revokes the lease.
+//! Tests the election's state machine with three hubs and a model of etcd's leases.
+//!
+//! The faults are crashes, freezes, clock drift, lost and late messages, and a client that revokes the election lease. Two hubs
+//! must never be elected at once, and a hub must be elected soon after the faults end.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,12 +10,12 @@ use fastrand::Rng;
 use super::machine::{Candidacy, Command, ElectionRole, Lease, Machine, Ticket};
 
 const SEEDS: u64 = 500;
-// In milliseconds of true time.
+// These times are in milliseconds of true time.
 const FAULTS_END: u64 = 30_000;
 const RECOVERY: u64 = 8_000;
 const TIMEOUT: u64 = 1_500;
 
-/// A mistake in the code around the machine.
+/// A deliberate mistake in the code around the machine. The simulation must detect each of them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bug {
     /// Counts a read's validity from its response, not from when it was sent.
@@ -45,7 +47,7 @@ struct Hub {
     machine: Machine,
     /// The speed of this hub's clock, in microseconds per true millisecond. 1,000 means no drift.
     rate: u64,
-    /// Identifies the request that it waits for.
+    /// Identifies the request that the hub waits for.
     request: u32,
     response: Option<Response>,
     wakes_at: u64,
@@ -60,7 +62,7 @@ struct Simulator {
     hubs: [Hub; 3],
     /// Requests with their arrival times and numbers.
     network: Vec<(u64, u32, EtcdRequest)>,
-    /// The ticket, and when it was last renewed.
+    /// The election lease: its ticket, and when it was last renewed.
     lease: Option<(Ticket, u64)>,
     revoked: Option<(Ticket, u64)>,
     tokens: BTreeSet<Ticket>,
@@ -133,9 +135,8 @@ impl Simulator {
         hub.request = 0;
         if crashes || resigns {
             response = None;
-            if let Some(ticket) = std::mem::take(&mut hub.machine)
-                .resign()
-                .filter(|_| resigns)
+            if let Some(ticket) = std::mem::take(&mut hub.machine).resign()
+                && resigns
             {
                 return self.send(index, EtcdRequest::Release(ticket));
             }

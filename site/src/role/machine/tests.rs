@@ -1,4 +1,6 @@
-//! Event-by-event tests of one site.
+//! Tests the state machine that decides whether a site is the home or a standby.
+//!
+//! Each test applies events to one site's machine, and compares the commands that it returns.
 
 use super::*;
 
@@ -105,7 +107,7 @@ fn home_recovers_its_record_from_peers() {
     let mut site = Machine::new(config("a"));
     site.apply(Event::Started(Epoch::FIRST, None));
     assert_eq!(site.apply(Event::Read(None, at(9))), []);
-    // No peer responded in time, so the site is a standby until one does.
+    // No peer responded in time, so the site is a standby until a peer responds.
     let set_role = site.apply(Event::PeersQueried);
     assert_eq!(set_role.last(), Some(&Command::StartMirror));
     assert_eq!(
@@ -180,12 +182,12 @@ fn running_successor_takes_over_immediately() {
 fn site_follows_the_known_home_while_its_etcd_is_down() {
     let (_, first) = leading();
     let set_role = |record: &Topology| [Command::SetRole(Role::Standby(record.clone()))];
-    // From the state file.
+    // The site learns of the home from its state file.
     let mut site = Machine::new(config("b"));
     site.apply(Event::Started(Epoch::FIRST, Some(first.clone())));
     assert_eq!(site.apply(Event::ReadFailed), set_role(&first));
     assert_eq!(site.apply(Event::ReadFailed), []);
-    // From a peer.
+    // The site learns of the home from a peer.
     let mut site = Machine::new(config("b"));
     site.apply(Event::Started(Epoch::FIRST, None));
     assert_eq!(site.apply(Event::ReadFailed), []);
@@ -223,11 +225,11 @@ fn changed_site_list_is_written_once() {
     let set_role = site.apply(Event::Promoted);
     assert_eq!(set_role, [Command::SetRole(Role::Leading(written))]);
     // A different list from another hub of this site is not overwritten again.
-    let other = first.with_phase(Phase::Open).with_phase(Phase::Open);
-    let set_role = site.apply(Event::Read(Some((other.clone(), at(11))), at(11)));
+    let foreign = first.with_phase(Phase::Open).with_phase(Phase::Open);
+    let set_role = site.apply(Event::Read(Some((foreign.clone(), at(11))), at(11)));
     assert_eq!(
         set_role.last(),
-        Some(&Command::SetRole(Role::Leading(other)))
+        Some(&Command::SetRole(Role::Leading(foreign)))
     );
 }
 

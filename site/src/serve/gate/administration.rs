@@ -1,7 +1,8 @@
-//! What clients may do with the Cluster and Maintenance services of a managed etcd.
+//! Restricts what clients may do with the Cluster and Maintenance services of a managed etcd, which Meridian itself runs.
 //!
-//! Meridian administers that cluster over its own connections, so no call at the gate is exempt, not even root's.
-//! Every protocol and every gateway reaches etcd through the gate. etcd's own ports accept only the certificates of nodes.
+//! A client that changed the members or the alarms would interfere with Meridian's own administration. Meridian uses separate
+//! connections for that work, so no call at the gate is exempt, not even a call of `root`. Clients cannot avoid the check: every
+//! protocol and every gateway reaches etcd through the hub's gate, and etcd's own ports accept only the certificates of nodes.
 
 use bytes::Bytes;
 use meridian_advice::Advice;
@@ -16,7 +17,8 @@ use tonic::Code;
 /// Rejects a unary call that would change the cluster, or makes it harmless.
 pub(super) fn restrict(call: &mut Call) -> Result<(), CallError> {
     match call.method {
-        // Without a target, etcd only checks the client's permission. The gateway then changes its nominal leader.
+        // Remove the target, so that etcd only checks the client's permission. The gateway then changes the leader that it reports
+        // to clients.
         Method::MaintenanceMoveLeader => call.message = Bytes::new(),
         Method::MaintenanceAlarm if is_harmless_alarm(&call.message) => {}
         method => check_method(method)?,
@@ -54,7 +56,10 @@ pub(super) fn check_method(method: Method) -> Result<(), CallError> {
     ))
 }
 
-/// etcd raises NOSPACE again if it is still full. Nothing raises CORRUPT again before the member has served wrong data.
+/// Whether the request only lists alarms or disarms NOSPACE.
+///
+/// Disarming NOSPACE is safe, because the alarm is raised again if etcd is still full. A disarmed CORRUPT alarm would not be raised
+/// again before the member has served wrong data.
 fn is_harmless_alarm(message: &[u8]) -> bool {
     AlarmRequest::decode(message).is_ok_and(|request| match AlarmAction::try_from(request.action) {
         Ok(AlarmAction::Get) => true,

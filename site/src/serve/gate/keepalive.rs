@@ -1,7 +1,9 @@
-//! Keeps a lease keepalive stream open across moves of the home.
+//! Keeps a client's lease keepalive stream open across moves of the home.
 //!
-//! Renewals are idempotent, so unanswered ones are sent again, in order, to the new home. If that home rejects
-//! the token, the stream fails, so that the client logs in again before its leases expire.
+//! The gate proxies the stream, either to this hub's own cluster or to the hub that serves, and remembers the renewals that have no
+//! response yet. When the home moves, the proxy opens a stream to the new home and sends those renewals again, in order. That is
+//! safe because renewals are idempotent. If the new home rejects the client's token, the stream fails, so that the client logs in
+//! again before its leases expire.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -19,7 +21,7 @@ use tonic::metadata::MetadataMap;
 
 use super::{AdmissionRequest, Gate, Route};
 
-/// Unanswered renewals per stream, about 100 bytes each.
+/// The most unanswered renewals per stream. Each takes about 100 bytes.
 const IN_FLIGHT_MAX: usize = 2048;
 const RESPONSES_MAX: usize = 64;
 
@@ -72,7 +74,7 @@ impl KeepAliveProxy {
         }
     }
 
-    /// Forwards the stream to the current home.
+    /// Forwards the stream to the current home, until the stream ends or the home moves.
     async fn forward(&mut self) -> Result<StreamEnd, CallError> {
         let gate = self.gate.clone();
         // Renewals create no revisions, so they continue while writes are paused.
@@ -129,7 +131,7 @@ impl KeepAliveProxy {
                 biased;
                 () = &mut moved => return Ok(StreamEnd::HomeMoved),
                 reply = replies.next() => {
-                    // The stream of the own cluster fails when the permit is revoked.
+                    // A move also makes the stream to this hub's own cluster fail. That error must not reach the client.
                     if (&mut moved).now_or_never().is_some() {
                         return Ok(StreamEnd::HomeMoved);
                     }
@@ -140,7 +142,7 @@ impl KeepAliveProxy {
                 request = self.requests.next(), if sender.is_some() && self.in_flight.len() < IN_FLIGHT_MAX => {
                     if let (Some(request), Some(sender)) = (request, &sender) {
                         self.in_flight.push_back(request.clone());
-                        // If this fails, `replies` reports why.
+                        // If the send fails, the stream has ended, and `replies` reports why.
                         let _ = sender.try_send(request);
                     } else {
                         sender = None;

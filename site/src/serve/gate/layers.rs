@@ -1,4 +1,7 @@
-//! The steps of a unary call that was admitted to this hub's own cluster.
+//! The layers that a unary call passes after the gate has admitted it to this hub's own cluster.
+//!
+//! Each [`Layer`] handles one concern. It can check or change the request before etcd receives it, and change or delay the response
+//! afterwards. `LAYERS` in `gate.rs` lists the layers and explains their order.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +22,7 @@ use super::{
 };
 use crate::{config::is_on_trial, users::state::changes_users};
 
-/// How much more the mirror's nesting of transactions can take than a client's, per operation.
+/// How many more bytes per nested operation the mirror's transaction can need than the client's.
 const NESTED_OP_BYTES: usize = 2;
 
 pub(super) type Response = Result<Reply, CallError>;
@@ -27,14 +30,14 @@ pub(super) type Response = Result<Reply, CallError>;
 /// What a response must wait for, if anything. An error replaces the response, and skips the remaining layers.
 pub(super) type Wait<'a> = Option<BoxFuture<'a, Result<(), CallError>>>;
 
-/// One step. It allocates nothing for a call that does not concern it.
+/// One step of a call. A layer allocates nothing for a call that does not concern it.
 pub(super) trait Layer: Sync {
-    /// Checks or changes the request. After an error, it is not sent and no other layer runs.
+    /// Checks or changes the request. After an error, the request is not sent and no other layer runs.
     fn before(&self, _exchange: &mut Exchange<'_>, _sent: &mut Call) -> Result<(), CallError> {
         Ok(())
     }
 
-    /// Notes, changes or delays the response.
+    /// Records, changes or delays the response.
     fn after<'a>(&self, _exchange: &'a mut Exchange<'_>, _response: &'a mut Response) -> Wait<'a> {
         None
     }
@@ -43,19 +46,19 @@ pub(super) trait Layer: Sync {
 /// One attempt to send a call.
 pub(super) struct Exchange<'g> {
     pub(super) gate: &'g Gate,
-    /// The call as it has arrived.
+    /// The call as it arrived, before any layer changed it.
     pub(super) call: &'g Call,
     pub(super) class: CallClass,
-    /// What must hold when etcd has responded.
+    /// The parts of the authority that must be valid when etcd has responded.
     pub(super) checks: Checks,
     pub(super) permit: Permit,
-    /// Whether a standby has to repeat it. That excludes logins.
+    /// Whether the call is a write that a standby has to repeat. A login does not count.
     pub(super) is_write: bool,
     pub(super) nested_ops: usize,
     pub(super) needs_space: bool,
-    /// Whether the call itself demands a standby, and the site has one.
+    /// Whether the call itself demands that a standby stores it, and the site has a standby.
     pub(super) needs_standby: bool,
-    /// The history at the call's admission.
+    /// The id of the cluster's history when the call was admitted. It changes if etcd loses revisions.
     pub(super) history: u64,
     pub(super) audited: Option<InFlightWrite<'g>>,
 }
@@ -85,7 +88,7 @@ impl Exchange<'_> {
     }
 }
 
-/// Rejects a write that a standby could not store.
+/// Rejects a write that would be too large for a standby, once the mirror has added its own operations.
 pub(super) struct RequestSize;
 
 impl Layer for RequestSize {
@@ -104,7 +107,7 @@ impl Layer for RequestSize {
     }
 }
 
-/// Puts the first home's cluster id and the epoch into the response.
+/// Puts the epoch and the first home's cluster id into the response, so that clients see one cluster across moves.
 pub(super) struct Identity;
 
 impl Layer for Identity {
@@ -118,13 +121,13 @@ impl Layer for Identity {
     }
 }
 
-/// Holds the response to a change of users until standbys and gateways have that change.
+/// Holds the response to a change of etcd's users until the standbys and the gateways have that change.
 pub(super) struct UserChanges;
 
 impl Layer for UserChanges {
     fn after<'a>(&self, exchange: &'a mut Exchange<'_>, response: &'a mut Response) -> Wait<'a> {
-        // "User not found" can also be the response to a repeated deletion. Other errors must have no effect here,
-        // because any client can cause them.
+        // Some errors must wait too: "user not found" can be the response to a repeated deletion, and then implies the change.
+        // Other errors must have no effect here, because any client can cause them.
         let is_answered = |error: &CallError| error.code == Code::FailedPrecondition;
         if !changes_users(exchange.call.method) || !response.as_ref().err().is_none_or(is_answered)
         {
@@ -156,10 +159,11 @@ impl Layer for UserChanges {
 }
 
 impl Gate {
-    /// Tells the gateways with local reads of a change of users. Returns when it may be acknowledged.
+    /// Announces a change of users to the gateways that serve local reads. Returns when the change may be acknowledged, or `None`
+    /// if local reads are off.
     ///
-    /// Unless the change `is_certain`, the policy shows whether there was one. A deleted user who still has a JWT
-    /// gets "user not found" for any call, and must not suspend local reads with it.
+    /// If the call has failed (`is_certain` is false), the version of etcd's auth policy shows whether anything changed. A deleted
+    /// user who still has a JWT gets "user not found" for any call, and must not be able to suspend local reads that way.
     async fn announce_users(&self, is_certain: bool) -> Option<Instant> {
         let request = PolicyRequest {
             known_version: self.standbys.holds(|holds| holds.policy_version)?,
@@ -197,7 +201,7 @@ impl Layer for Space {
     }
 }
 
-/// Keeps a write from being sent after the authority has ended.
+/// Gives a write a deadline, so that it is not sent to etcd after the hub's authority has ended.
 pub(super) struct SendDeadline;
 
 impl Layer for SendDeadline {
@@ -215,7 +219,7 @@ impl Layer for SendDeadline {
     }
 }
 
-/// Extends the TTL in a grant, and restores the original TTLs in the response.
+/// Extends the TTL in a lease grant, so that the hub and not etcd expires the lease. Restores the original TTLs in responses.
 pub(super) struct LeaseTtls;
 
 impl Layer for LeaseTtls {
@@ -237,7 +241,7 @@ impl Layer for LeaseTtls {
     }
 }
 
-/// Notes the revision that the call creates, so that writes which bypass the hub stand out.
+/// Records the revision that a write creates. Any other revision in the log must come from a client that bypasses the hub.
 pub(super) struct Audit;
 
 impl Layer for Audit {

@@ -1,11 +1,22 @@
-//! Expires leases at the home, in place of etcd (decision 0019).
+//! Expires clients' etcd leases at the home's hub, in place of etcd (decision 0019).
 //!
-//! Every site's etcd holds [extended TTLs](extension), so a lease has the same TTL in all clusters and a move need
-//! not touch it. The gate shows clients the original TTL, and [`Gate::expire_leases`] revokes a lease when that has
-//! run out. etcd still records the time of the last renewal. The table here only says when to look.
+//! A lease must expire on time at the home, but must never expire by itself on a standby, where the deletion of its keys would
+//! create a revision. etcd cannot change a TTL when a standby becomes the home. So every site's etcd, including the home's, holds
+//! each lease with a TTL that is [extended](extension) by decades, and a move need not touch any lease.
 //!
-//! An adopted cluster is the exception until the home first moves. Its clients may still use it directly, and its
-//! operator may delete Meridian, so it gets the original TTLs and expires the leases itself.
+//! 1. The gate extends the TTL in each grant, and shows clients the original TTL in all responses.
+//! 2. A table records when each lease is due for a check. A periodic scan adds the leases that the hub has not seen.
+//! 3. When a lease is due, [`Gate::expire_leases`] asks etcd how long ago it was renewed. So renewals that bypassed this hub count.
+//! 4. If the original TTL has run out, the hub revokes the lease. From that decision on, renewals fail with "not found".
+//!
+//! A lease must never end early. All TTLs therefore restart when a hub begins to serve, and clients get time to renew after any
+//! period in which the hub could not serve.
+//!
+//! A mirror sometimes has to grant a lease without knowing its TTL. It later stores the correct TTL in an *override*: a second
+//! lease, without keys, whose id is derived from the first. The hub applies these overrides after a move.
+//!
+//! An operator's own cluster is exempt until the home first moves. Its clients may still use it directly, and its operator may
+//! delete Meridian, so that cluster gets the original TTLs and expires the leases itself.
 
 mod backup;
 mod overdue;
@@ -50,13 +61,13 @@ const TICK: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const CONCURRENT_CHECKS: usize = 32;
 
-/// Every lease is looked up this often, to remove from the table those that were revoked without this hub.
+/// Every lease is looked up at least this often, so that a lease that was revoked without this hub leaves the table.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// The least time between two searches for leases whose grant the hub has not seen.
+/// The least time between two scans for leases whose grant the hub has not seen.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause after a search is at least this many times as long as the search itself.
+/// The pause after a scan is this many times as long as the scan took, within limits, so that a long list adds little load.
 const SCAN_IDLE_FACTOR: u32 = 100;
 
 /// A longer gap between two ticks means that the process was frozen.
@@ -68,7 +79,8 @@ const RESUME_GRACE: Duration = Duration::from_secs(2);
 /// How long a renewal waits for the revocation of its lease, so that the keys are deleted before the response.
 const REVOCATION_WAIT: Duration = Duration::from_secs(1);
 
-/// How long after the start of an epoch responses wait for the overrides. Reading thousands takes longer than a renewal can wait.
+/// How long after the start of an epoch responses wait for the overrides to be loaded. The wait is limited because loading
+/// thousands of overrides takes longer than a renewal can wait.
 const OVERRIDE_WAIT: Duration = Duration::from_secs(2);
 
 /// The leases of the home's cluster.
@@ -83,43 +95,43 @@ pub(crate) struct Leases {
 
 #[derive(Default)]
 struct Table {
-    /// When this hub began to serve its epoch. Renewals before that went elsewhere, so every TTL restarts there.
+    /// When this hub began to serve its epoch. Earlier renewals went to another hub or site, so every TTL restarts at this time.
     since: Option<Instant>,
     entries: HashMap<LeaseId, Entry>,
     checks: BTreeSet<(Instant, LeaseId)>,
     overdue: Overdue,
-    /// The leases that this hub has revoked. etcd may have renewed one just before, and the response may still be on its way.
-    /// After the time here, such a response would promise nothing.
+    /// The leases that this hub has revoked. etcd may have renewed such a lease just before, and that response must not reach the
+    /// client as a success. Each entry is kept for one TTL, after which the renewal would have run out anyway.
     revoked: HashMap<LeaseId, Instant>,
-    /// The TTLs of leases that a mirror has granted with a wrong one. See [`override_id`].
+    /// The correct TTLs of the leases that a mirror has granted with a wrong TTL. See [`override_id`].
     overrides: BTreeMap<LeaseId, i64>,
-    /// Why etcd has last rejected a search or check, and when.
+    /// The error with which etcd last rejected a scan or a check, and when.
     problem: Option<(String, Instant)>,
 }
 
 struct Entry {
-    /// The latest expiry that this hub has promised.
+    /// The latest expiry that this hub has reported to a client. The lease must not end before it.
     promised: Instant,
-    /// Its place in [`Table::checks`]. It is not there while it is overdue or being checked.
+    /// The lease's time in [`Table::checks`]. The lease is not in that set while it is overdue or being checked.
     check_at: Instant,
-    /// Who has granted it through this hub.
+    /// The client that granted the lease through this hub.
     owner: Origin,
-    /// Its TTL is not extended, so etcd expires it.
+    /// Whether etcd expires the lease itself, because its TTL is not extended.
     expires_in_etcd: bool,
-    /// It has expired. No renewal succeeds any more.
+    /// Whether the hub has decided that the lease has expired. No renewal succeeds after that.
     is_revoking: bool,
-    /// Its original TTL, once it has expired.
+    /// The lease's original TTL, as of its last check.
     ttl: Duration,
 }
 
 impl Table {
-    /// Returns the TTL that applies to a lease which etcd holds with `granted`, or `None` if that is the same.
+    /// Returns the client's TTL for a lease whose TTL in etcd is `granted`. Returns `None` if `granted` is the client's TTL.
     fn original_ttl(&self, id: LeaseId, granted: i64) -> Option<i64> {
         let overridden = self.overrides.get(&id).copied();
         overridden.or(extension::original(granted))
     }
 
-    /// Returns the entry of a lease. A new one is checked at `check_at`.
+    /// Returns the entry of a lease. If there is none, creates an entry that is checked at `check_at`.
     fn entry(&mut self, id: LeaseId, check_at: Instant) -> &mut Entry {
         self.entries.entry(id).or_insert_with(|| {
             self.checks.insert((check_at, id));
@@ -159,7 +171,8 @@ impl Table {
         self.entries.get(&id).is_some_and(|entry| entry.is_revoking)
     }
 
-    /// Records that etcd has granted or renewed a lease with `granted`. Returns the TTL for the client.
+    /// Records that etcd has granted or renewed a lease with the TTL `granted`. Returns the TTL to report to the client, which is
+    /// zero if the hub has already ended the lease.
     fn promise(&mut self, id: LeaseId, granted: i64) -> i64 {
         if self.revoked.contains_key(&id) {
             return 0;
@@ -193,7 +206,7 @@ impl Table {
             self.checks.pop_first();
             let entry = &self.entries[&id];
             match entry.promised {
-                // Leases with very long TTLs are looked up all the same.
+                // A renewed lease needs no lookup yet. A lease with a very long TTL is looked up anyway, in case it was revoked.
                 end if end > now && end - now < CHECK_INTERVAL_MAX => self.schedule(id, end),
                 _ => self.overdue.push(entry.owner, id),
             }
@@ -203,7 +216,7 @@ impl Table {
 
     /// Schedules the next check of a lease, or marks it as expired and returns true.
     fn has_expired(&mut self, id: LeaseId, lease: &LeaseState) -> bool {
-        // It may have been granted again without this hub.
+        // The lease exists, so it may have been granted again without this hub.
         self.revoked.remove(&id);
         let original = self.original_ttl(id, lease.granted_ttl);
         // etcd rounds the remaining time down, so the lease has been idle for at least this long.
@@ -227,14 +240,14 @@ impl Table {
 }
 
 impl Leases {
-    /// Notes changes until the result is dropped.
+    /// Collects the ids of the leases that are granted or revoked, until the result is dropped.
     pub(crate) fn track_changes(&self) -> ChangedLeases {
         let changed = Arc::default();
         self.trackers.lock().push(Arc::downgrade(&changed));
         ChangedLeases(changed)
     }
 
-    /// Notes the change that a call may have made, after etcd has responded or failed to.
+    /// Records which lease a call may have changed. A failed call counts too, because its outcome can be unknown.
     pub(super) fn note_result(&self, call: &Call, result: &Result<Reply, CallError>) {
         let id = match (call.method, result) {
             (Method::LeaseGrant, Ok(reply)) => {
@@ -259,18 +272,19 @@ impl Leases {
         trackers.retain(|tracker| tracker.upgrade().map(note).is_some());
     }
 
-    /// Puts the TTL that etcd must hold into a grant.
+    /// If `call` is a lease grant, replaces its TTL with the TTL that etcd must hold.
     pub(super) fn rewrite_grant(
         &self,
         call: &mut Call,
         is_on_trial: bool,
     ) -> Result<(), CallError> {
-        // etcd rejects a request that is malformed or above its limit.
+        // A request that is malformed or above etcd's limit stays unchanged, so that etcd rejects it.
         if call.method == Method::LeaseGrant
             && let Ok(LeaseGrantRequest { id, ttl }) = Message::decode(&call.message[..])
             && ttl <= TTL_MAX_S
         {
-            // The revocation is repeated until it is confirmed, and would end the new lease.
+            // The hub is revoking an earlier lease with this id. It repeats that revocation until etcd confirms it, which would end
+            // the new lease.
             if self.table.lock().is_revoking(LeaseId::new(id)) {
                 return Err(EtcdError::LEASE_EXISTS.into());
             }
@@ -284,7 +298,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Without the overrides, a client would get a wrong TTL, and the next standby would copy it.
+    /// Waits briefly until this epoch's overrides are loaded. Without them a client would get a wrong TTL, and the next standby
+    /// would copy that TTL.
     async fn wait_until_loaded(&self) {
         if !*self.is_loaded.borrow() {
             let mut changes = self.is_loaded.subscribe();
@@ -341,7 +356,7 @@ impl Leases {
         }
     }
 
-    /// Records a renewal, and gives it the original TTL.
+    /// Records a renewal, and puts the original TTL into it. If the lease has expired, waits briefly until its keys are deleted.
     pub(super) async fn rewrite_renewal(&self, renewal: &mut Renewal) {
         if renewal.ttl <= 0 || renewal.lease.is_hub_election() {
             return;
@@ -362,7 +377,7 @@ impl Leases {
         }
     }
 
-    /// The leases that etcd itself will expire.
+    /// Returns the leases that etcd itself will expire, in the order of their ids.
     pub(crate) fn expiring_in_etcd(&self) -> Vec<LeaseId> {
         let table = self.table.lock();
         let plain = table.entries.iter();
@@ -370,10 +385,11 @@ impl Leases {
         Vec::from_iter(plain.map(|(id, _)| *id).collect::<BTreeSet<_>>())
     }
 
-    /// Why leases do not expire.
+    /// Returns a problem if etcd has recently rejected the calls that expire leases.
     pub(crate) fn problem(&self) -> Option<Problem> {
         let (error, at) = self.table.lock().problem.clone()?;
-        (at.elapsed() < SCAN_INTERVAL * 3).then_some(Problem::LeasesDoNotExpire { error })
+        let is_recent = at.elapsed() < SCAN_INTERVAL * 3;
+        is_recent.then_some(Problem::LeasesDoNotExpire { error })
     }
 
     fn report<T>(&self, result: &Result<T, CallError>) {
@@ -388,7 +404,7 @@ impl Leases {
         }
     }
 
-    /// Adds the leases that are missing from the table. Never returns.
+    /// Periodically lists etcd's leases, and adds those that are missing from the table. Never returns.
     async fn scan(&self, cluster: &Cluster) {
         let mut is_first = true;
         loop {
@@ -408,6 +424,8 @@ impl Leases {
         }
     }
 
+    /// Handles the `ids` of one scan: loads the overrides, revokes those whose lease has ended, and adds the unknown leases to the
+    /// table.
     async fn add_missing(
         &self,
         cluster: &Cluster,
@@ -416,12 +434,16 @@ impl Leases {
     ) -> Result<(), CallError> {
         let overridden: Vec<_> = self.table.lock().overrides.keys().copied().collect();
         let mut listed: BTreeSet<LeaseId> = ids.iter().copied().collect();
-        // Only a mirror grants overrides, so none appears while this cluster is the home.
-        let paired = ids.iter().copied().filter(|_| is_first);
-        for id in paired
-            .filter(|id| listed.contains(&override_id(*id)))
-            .collect::<Vec<_>>()
-        {
+        // Only a mirror grants overrides, so no new override appears while this cluster is the home. The first scan finds them all.
+        let mut paired: Vec<LeaseId> = Vec::new();
+        if is_first {
+            paired.extend(
+                ids.iter()
+                    .copied()
+                    .filter(|id| listed.contains(&override_id(*id))),
+            );
+        }
+        for id in paired {
             let lease = with_timeout(cluster.lease_time_to_live(id, false)).await?;
             if let Some(ttl) = lease.and_then(|lease| override_ttl(lease.granted_ttl)) {
                 self.table.lock().overrides.insert(override_id(id), ttl);
@@ -439,7 +461,7 @@ impl Leases {
                 listed.remove(&override_id(id));
             }
         }
-        // In parts, because renewals wait for the lock.
+        // Take the lock for one chunk at a time, because renewals wait for it.
         let mut missing = Vec::new();
         ids.retain(|id| listed.contains(id));
         for ids in ids.chunks(1024) {
@@ -448,7 +470,7 @@ impl Leases {
                 !table.entries.contains_key(id) && !table.overrides.contains_key(&override_id(**id))
             }));
         }
-        // A renewal is the cheapest way to read many TTLs, and these restart anyway.
+        // A renewal is the cheapest way to read many TTLs. It is harmless in the first scan, because all TTLs restart then anyway.
         if is_first {
             for (id, granted) in renew_leases(cluster, missing).await? {
                 self.table.lock().promise(id, granted);
@@ -468,7 +490,8 @@ impl Gate {
     pub(crate) async fn expire_leases(&self, cluster: &Cluster) {
         let leases = &self.leases;
         let gate = self.this();
-        // Unlike a client's write, a revocation gets no grace: the next hub may already be renewing that lease.
+        // Unlike a client's write, a revocation gets no `send_grace` after the election ends. The next hub may already be renewing
+        // that lease.
         let cluster = cluster.with_send_by(Arc::new(move || {
             let validity = gate.authority.state().authority.validity();
             validity.lease.min(validity.election)
@@ -476,7 +499,7 @@ impl Gate {
         let mut states = self.authority.subscribe();
         loop {
             let epoch = states.borrow_and_update().authority.epoch();
-            // A response may have passed since the epoch began. Its promise ends before a TTL that restarts now.
+            // A grant or renewal may have passed since the epoch began. Dropping its entry is safe, because every TTL restarts now.
             *leases.table.lock() = Table {
                 since: Some(Instant::now()),
                 ..Table::default()
@@ -506,6 +529,7 @@ impl Gate {
         }
     }
 
+    /// Checks the leases that are due. Waits for [`RESUME_GRACE`] after any time in which clients could not renew. Never returns.
     async fn check_due(&self, leases: &Leases, cluster: &Cluster) {
         let mut ticks = ticker(TICK);
         let mut checks = FuturesUnordered::new();
@@ -519,7 +543,7 @@ impl Gate {
             let now = Instant::now();
             let validity = self.authority.state().authority.validity();
             let renewal = Checks::of(Method::LeaseKeepAlive);
-            // New keepalive streams wait for the end of a switchover.
+            // Clients cannot renew while a switchover has drained the home, because new keepalive streams wait until it ends.
             let is_drained = matches!(
                 self.authority.state().authority,
                 Authority::Serve {
@@ -551,7 +575,7 @@ impl Gate {
         }
     }
 
-    /// Revokes a lease if it has expired. That is a write like any other, so a switchover waits for it.
+    /// Revokes a lease if it has expired. The revocation is admitted like any other write, so a switchover waits for it.
     async fn check(
         &self,
         leases: &Leases,
@@ -572,7 +596,7 @@ impl Gate {
             match lease {
                 Some(lease) if table.has_expired(id, &lease) => {}
                 Some(_) => return Ok(()),
-                // If the id was granted again meanwhile, the next search finds it.
+                // The lease is gone. If its id is granted again meanwhile, the next scan finds it.
                 None => {
                     table.remove(id);
                     return Ok(());
@@ -587,7 +611,7 @@ impl Gate {
         Ok(())
     }
 
-    /// The time after which no write may be sent to the own cluster.
+    /// Returns the time after which no write may be sent to this hub's own cluster.
     pub(super) fn send_deadline(&self) -> Deadline {
         let validity = self.authority.state().authority.validity();
         validity.send_deadline(self.send_grace)

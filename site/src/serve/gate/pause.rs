@@ -1,4 +1,8 @@
-//! Pauses writes for a switchover, and waits for those in flight.
+//! Pauses writes at the hub's gate, and waits for the writes in flight.
+//!
+//! A switchover needs this before it reads the home's last revision. A hub also uses it before it resigns or restarts its etcd
+//! member. While a [`WritePause`] exists, new writes wait at the gate without being sent, so they can still go to the next hub or
+//! the next home.
 
 use std::{
     sync::{
@@ -12,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Gate;
 
-/// When a lock request is cancelled, etcd deletes its key. This is the time allowed for that commit.
+/// The pause cancels lock requests that are still waiting, and etcd then deletes their keys. This is the time allowed for those
+/// commits.
 const LOCK_CLEANUP_DELAY: Duration = Duration::from_millis(100);
 
 impl Gate {
@@ -29,7 +34,7 @@ impl Gate {
         }
     }
 
-    /// Announces that a switchover may pause writes for up to `pause`, so that calls wait longer than that.
+    /// Announces that a switchover may pause writes for up to `pause`, so that waiting calls do not time out before it ends.
     pub(crate) fn expect_pause(&self, pause: Duration) {
         *self.pause_ends.lock() = Instant::now() + pause;
     }
@@ -44,7 +49,7 @@ pub(crate) struct WritePause {
 impl WritePause {
     /// Waits for the writes in flight to finish. Returns `false` if `deadline` passes first.
     ///
-    /// After success, reads wait too.
+    /// After a success, new reads wait too, because another hub or site may start to accept writes at any time.
     pub(crate) async fn drained(&self, deadline: Instant) -> bool {
         let mut writes = self.gate.writes_in_flight.subscribe();
         let draining = async {

@@ -1,4 +1,10 @@
-//! The permission to use this hub's own cluster, and the check that it still holds when etcd has responded.
+//! A [`Permit`] to use this hub's own cluster, and the checks that the hub's authority still holds when etcd has responded.
+//!
+//! The gate issues a permit when it admits a call. The authority can end while etcd works on that call, in two ways:
+//!
+//! - The hub stops serving the epoch. That *revokes* the permit for good.
+//! - The hub's election or the home's lease runs out, or etcd's history must be checked again. A later renewal can still confirm
+//!   the response, so the response waits.
 
 use std::sync::Arc;
 
@@ -10,7 +16,8 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::role::authority::Publisher;
 
-/// The parts of the [`Validity`] that a response depends on. Each includes the cluster's history.
+/// The parts of the [`Validity`] that a response depends on. If either is set, the cluster must also be known to have lost no
+/// revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checks {
     pub(crate) election: bool,
@@ -18,27 +25,29 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// For what a client sees.
+    /// The checks for anything that a client sees.
     pub(crate) const ALL: Self = Self {
         election: true,
         lease: true,
     };
 
-    /// For what a standby needs to catch up. A home without a lease may get one only after that.
+    /// The checks for what a standby needs in order to catch up. They exclude the home's lease, because a home without a lease may
+    /// get one only after its standby has caught up.
     pub(crate) const REPLICATION: Self = Self {
         election: true,
         lease: false,
     };
 
+    /// Returns the checks for a client's call of `method`.
     pub(crate) fn of(method: Method) -> Self {
         match (method.service(), method) {
-            // These describe or repair the members. Operators need them most when etcd has no quorum.
+            // These calls describe or repair etcd's members. Operators need them most when etcd has no quorum.
             (Service::Cluster | Service::Maintenance, _) => Self {
                 election: false,
                 lease: false,
             },
-            // While etcd is slow, so is each confirmation of the election. Renewals would queue up until their
-            // leases expire. A replaced hub renews them in the same cluster as its successor.
+            // While etcd is slow, each confirmation of the election is slow too, and renewals would queue up until their leases
+            // expire. Skipping the check is safe, because a replaced hub renews leases in the same cluster as its successor.
             (_, Method::LeaseKeepAlive) => Self {
                 election: false,
                 lease: true,
@@ -59,8 +68,10 @@ impl Checks {
             Some(Failure::History)
         } else if self.lease && !validity.lease.covers(at) {
             Some(Failure::Lease)
+        } else if self.election && !validity.election.covers(at) {
+            Some(Failure::Election)
         } else {
-            (self.election && !validity.election.covers(at)).then_some(Failure::Election)
+            None
         }
     }
 }
@@ -94,7 +105,8 @@ impl Permit {
         }
     }
 
-    /// A pause revokes lock requests, because they could block it indefinitely.
+    /// Whether the hub has stopped serving the permit's epoch. A pause of writes also revokes the permit of a lock request, because
+    /// that request could wait for its lock, and so block the pause, indefinitely.
     fn is_revoked(&self, state: &HubState) -> bool {
         match &state.authority {
             Authority::Serve {
@@ -120,7 +132,10 @@ impl Permit {
             result = work => result,
         };
         // Another thread may have changed the authority while `work` was finishing.
-        (!self.is_revoked(&self.authority.state())).then_some(result)
+        if self.is_revoked(&self.authority.state()) {
+            return None;
+        }
+        Some(result)
     }
 
     /// Returns why the hub's authority is not known to cover the instant `at`.
@@ -132,8 +147,10 @@ impl Permit {
         checks.first_failure(state.authority.validity(), &self.authority, at)
     }
 
-    /// Waits until the hub's authority is known to cover the instant `at`. A later renewal proves that too, so a
-    /// slow etcd delays responses instead of failing them. The caller sets the timeout, and watches for revocation.
+    /// Waits until the hub's authority is known to cover the instant `at`.
+    ///
+    /// A later renewal of the authority proves that too, so a slow etcd delays responses instead of failing them. The caller must
+    /// set a timeout, and must check whether the permit is revoked.
     pub(crate) async fn confirm(&self, checks: Checks, at: Instant) {
         self.wait_for(|state| self.failure_in(state, checks, at).is_none())
             .await;

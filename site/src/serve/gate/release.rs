@@ -1,4 +1,14 @@
-//! Holds a response until its revision is released, and reads the authority again (decision 0016).
+//! Holds etcd's responses at the hub until clients may see them (decision 0016).
+//!
+//! etcd commits a write before a standby can have it, and keeps responding after its site has lost the home's lease. So a response
+//! leaves the hub only after these steps:
+//!
+//! 1. Determine the highest revision that the response reveals. If the response does not show that, use etcd's current revision.
+//! 2. If the call has granted or revoked a lease and needs a standby, wait until the required standbys have stored that change.
+//! 3. Wait until the hub's authority is known to cover the moment when etcd responded.
+//! 4. Wait until the revision is *released*. In synchronous mode, that means that the required standbys have stored it.
+//!
+//! A response that waits too long becomes an error with an unknown outcome. Each message of a stream passes the same checks.
 
 use std::time::Duration;
 
@@ -21,12 +31,16 @@ use super::{
 };
 use crate::serve::standbys::Condition;
 
-/// Releases the response to a unary call. A standby's region gets a write's response ahead of that.
+/// The layer that holds the response to a unary call until it is released.
+///
+/// A node in the required standby's region receives the response to a write early. That node holds the response until its own
+/// region has stored the revision, which saves a round trip.
 pub(super) struct Release;
 
 impl Layer for Release {
     fn before(&self, exchange: &mut Exchange<'_>, sent: &mut Call) -> Result<(), CallError> {
-        // Without standbys the durability stays, so that etcd's client rejects the call.
+        // The hub enforces the durability, so it resets the field. If the site has no standby, the field stays set, and Meridian's
+        // etcd client then rejects the call.
         if exchange.needs_standby {
             sent.durability = Durability::Home;
         }
@@ -69,12 +83,14 @@ impl Exchange<'_> {
                 LeaseChange::of(call.method, &call.message, &reply.message),
             ),
             Err(error) if error.is_auth_required() => (Some(Revision::ZERO), None),
-            // "Key not found", for example, can reveal a deletion.
+            // An error has no revision, but can reveal one: "key not found", for example, can reveal a deletion.
             Err(_) => (None, None),
         };
         let revision = gate.revision_or_read_index(revealed).await?;
         // A grant, or the revocation of an empty lease, creates no revision, so no position shows that a standby has it.
-        if let Some(change) = lease.filter(|_| needs_standby || standbys.is_synchronous()) {
+        if let Some(change) = lease
+            && (needs_standby || standbys.is_synchronous())
+        {
             let epoch = self.permit.cluster.epoch;
             let storing = Box::pin(standbys.store_lease(change, epoch, revision, needs_standby));
             timeout(RELEASE_TIMEOUT, storing)
@@ -87,7 +103,7 @@ impl Exchange<'_> {
             Condition::Released(revision)
         };
         if let (Some(early), Ok(reply)) = (&call.early_reply, response)
-            // These are never sent again, so the call cannot end with another response.
+            // The gate never repeats a call of this class, so the call cannot end with a different response.
             && self.class == CallClass::Writes
             && !needs_standby
             && early.history == standbys.history()
@@ -106,7 +122,8 @@ impl Exchange<'_> {
             RELEASE_TIMEOUT,
         )
         .await?;
-        // If etcd has lost the revision meanwhile, another commit with its number was released.
+        // If the history has changed, etcd may have lost this revision, and the revision that was released may be another commit
+        // with the same number.
         let has_waited = checks.lease && revision > Revision::ZERO;
         planted!(ReleasesAnotherHistory, return Ok(()));
         if has_waited && self.history != standbys.history() {
@@ -118,8 +135,8 @@ impl Exchange<'_> {
 }
 
 impl Gate {
-    /// Waits up to `limit` until a response of `bytes` bytes may leave. The `checks` must cover the time at which
-    /// etcd has `responded`.
+    /// Waits up to `limit` until a response of `bytes` bytes may leave: the `checks` must cover the time at which etcd `responded`,
+    /// and `condition` must be met.
     async fn release(
         &self,
         permit: &Permit,
@@ -136,7 +153,8 @@ impl Gate {
             .held_bytes
             .try_acquire_many(bytes.min(HELD_BYTES_MAX / 2) as u32);
         let released = async {
-            // In this order, the positions are those of the history that has responded.
+            // Confirm the authority first. That includes the history check, so the standbys' positions then refer to the history
+            // that produced the response.
             permit.confirm(checks, responded).await;
             self.standbys.wait(condition).await;
         };
@@ -150,7 +168,7 @@ impl Gate {
         }
     }
 
-    /// Releases a response without a body that shows `revision`.
+    /// Waits up to `limit` until the result of a query, such as a read index, may show `revision` to a client.
     pub(super) async fn release_query(
         &self,
         permit: &Permit,
@@ -230,7 +248,7 @@ impl Gate {
         }
         let revealed = match method {
             _ if !self.standbys.is_gated() => Some(Revision::ZERO),
-            // All messages of a download have the revision of the first, which was already released.
+            // All messages of a download have the revision of the first message, which was already released.
             Method::KvRangeStream | Method::MaintenanceSnapshot if !is_first => {
                 Some(Revision::ZERO)
             }
@@ -253,7 +271,8 @@ impl Gate {
     }
 }
 
-/// Passes each item through `release`, with whether it is the first. Ends with an error when the permit is revoked.
+/// Passes each item of a stream through `release`, whose third argument is true for the first item. The stream ends with an error
+/// when the permit is revoked.
 pub(super) fn release_each<T, E, F>(
     permit: Permit,
     items: BoxStream<'static, Result<T, E>>,

@@ -1,7 +1,11 @@
-//! Decides whether a call goes to this hub's own cluster, is forwarded to the hub that serves, or waits.
+//! Decides whether a call at the hub's gate goes to this hub's own cluster, is forwarded to the hub that serves, or waits.
 //!
-//! [`Gate::route`] is the only retry loop. It repeats a call that was not sent, and a read or lock request whose
-//! hub has stopped serving. An interrupted write fails with an unknown outcome.
+//! The hub's authority determines the route. A call waits, without being sent, while the hub is closed, writes are paused, the home
+//! has no lease, or a required standby is disconnected. Because it was not sent, it can still go to a new home.
+//!
+//! [`Gate::route`] is the gate's only retry loop. It repeats a call that was certainly not sent. It also repeats a read or a lock
+//! request that was interrupted because this hub stopped serving. An interrupted write is never repeated, and fails with an unknown
+//! outcome.
 
 use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
@@ -34,9 +38,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy)]
 pub(super) struct AdmissionRequest<'a> {
     pub(super) class: CallClass,
-    /// What must hold before it is sent. The call waits unsent until then, so that it can still go to another home.
+    /// The parts of the authority that must be valid before the call is sent. The call waits unsent until then, so that it can
+    /// still go to another home.
     pub(super) checks: Checks,
-    /// The standbys that must be connected before it is sent.
+    /// The standbys that must be connected before the call is sent.
     pub(super) standbys: Option<Condition>,
     pub(super) call: Option<&'a Call>,
     pub(super) deadline: Option<Instant>,
@@ -60,7 +65,7 @@ impl AdmissionRequest<'_> {
 
 /// Where an admitted call goes.
 pub(super) enum Route<'g> {
-    /// To this hub's own cluster. A write comes with its count.
+    /// To this hub's own cluster. For a write, the guard counts the call as in flight.
     Local(Permit, Option<WriteInFlight<'g>>),
     Forward,
 }
@@ -76,7 +81,10 @@ pub(super) enum Obstacle {
 }
 
 impl Gate {
-    /// Runs a call where the authority allows it.
+    /// Runs a call with `local` or with `forward`, depending on the authority.
+    ///
+    /// Before a call is sent locally, it may have to wait for a check of its token, for a replacement of the token, and for its
+    /// turn at etcd. The loop starts again after each of these waits, because the authority may have changed.
     pub(super) async fn route<'g, T, L, F>(
         &'g self,
         request: AdmissionRequest<'_>,
@@ -104,7 +112,8 @@ impl Gate {
                 .and_then(|turn| Some((self.try_admit(request).ok()?, turn)))
             {
                 Some((route, turn)) => {
-                    let turn = matches!(route, Route::Local(..)).then_some(turn);
+                    let is_local = matches!(route, Route::Local(..));
+                    let turn = is_local.then_some(turn);
                     (route, turn)
                 }
                 None => (self.admit(request).await?, None),
@@ -112,7 +121,7 @@ impl Gate {
             let (permit, write) = match route {
                 Route::Local(permit, write) => (permit, write),
                 Route::Forward => match forward().await {
-                    // This hub may have been promoted meanwhile.
+                    // This hub may have started to serve meanwhile, so route the call again.
                     Err(error)
                         if error.outcome == Outcome::NotSent && !self.forwards() && has_time() =>
                     {
@@ -123,7 +132,7 @@ impl Gate {
             };
             let epoch = permit.cluster.epoch;
             if let Some(call) = unchecked.take_if(|call| self.tokens.may_block(epoch, call)) {
-                // A switchover must not wait for this check.
+                // Stop counting the write as in flight, so that a switchover does not wait for this check.
                 drop(write);
                 Box::pin(self.tokens.check(epoch, call, request.class)).await?;
                 continue;
@@ -137,7 +146,7 @@ impl Gate {
                 started = Instant::now();
                 continue;
             }
-            // Mirrors do not wait behind clients.
+            // Wait for a turn at etcd. The calls of mirrors are ungated, and do not queue behind clients.
             if let Some(call) = request
                 .call
                 .filter(|call| turn.is_none() && !call.is_ungated)
@@ -154,7 +163,8 @@ impl Gate {
                 .unless_revoked(pin!(local(permit.clone(), turn)))
                 .await;
             match result {
-                // etcd was not connected before the authority had to be read again.
+                // The call was not sent, because there was no connection to etcd before its send deadline. Read the authority
+                // again, and retry.
                 Some(Err(error))
                     if error.is_no_connection()
                         && started.elapsed() < RELEASE_TIMEOUT
@@ -167,7 +177,7 @@ impl Gate {
                 None => match request.class {
                     CallClass::Reads | CallClass::LeaseReads => {}
                     CallClass::Waits => self.has_cancelled_lock.store(true, Ordering::Relaxed),
-                    // etcd may have applied it, so another attempt could apply it twice.
+                    // etcd may have applied the call, so another attempt could apply it twice.
                     CallClass::Writes | CallClass::Maintenance => {
                         return Err(CallError::connection_lost());
                     }
@@ -187,6 +197,7 @@ impl Gate {
         }
     }
 
+    /// Returns the route for a call if it can proceed right now, and otherwise what it has to wait for.
     pub(super) fn try_admit(&self, request: AdmissionRequest<'_>) -> Result<Route<'_>, Obstacle> {
         let state = self.authority.block_updates();
         let is_write = request.class.is_write();
@@ -209,7 +220,8 @@ impl Gate {
         let is_paused = match writes {
             Writes::Open => false,
             Writes::Paused => is_write,
-            // A switchover waits for the mirror, which needs lease lookups.
+            // After the drain, reads wait too. Lease lookups are exempt: the switchover waits for the target's mirror, which needs
+            // them.
             Writes::Drained => request.class != CallClass::LeaseReads,
         };
         planted!(
@@ -230,8 +242,12 @@ impl Gate {
         {
             return Err(Obstacle::Validity(failure));
         }
-        // Counted while the state is borrowed, so that a pause either prevents this write or waits for it.
-        let write = is_write.then(|| WriteInFlight::begin(self));
+        // Count the write while updates of the authority are blocked, so that a pause either prevents this write or waits for it.
+        let write = if is_write {
+            Some(WriteInFlight::begin(self))
+        } else {
+            None
+        };
         drop(state);
         match request
             .standbys
@@ -260,7 +276,7 @@ impl Gate {
             uplink.mark_unchanged();
             match self.try_admit(request) {
                 Ok(route) => return Ok(route),
-                // The node then sends the call to the next hub.
+                // This process is stopping. Fail as not sent, so that the node sends the call to the next hub.
                 Err(_) if self.authority.read(|facts| facts.is_stopping) => {
                     return Err(CallError::no_connection());
                 }
@@ -272,7 +288,7 @@ impl Gate {
             let longest = (started + WAIT_TIMEOUT).max(*self.pause_ends.lock() + PAUSE_MARGIN);
             let limit = match obstacle {
                 Obstacle::Authority => longest,
-                // The call waits here and not in the uplink, because this hub may be promoted first.
+                // The call waits here and not in the uplink, because this hub itself may start to serve before the uplink connects.
                 Obstacle::Uplink => longest.min(since + UPLINK_TIMEOUT),
                 Obstacle::Validity(_) | Obstacle::Standbys(_) => {
                     longest.min(since + RELEASE_TIMEOUT)

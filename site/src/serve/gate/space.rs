@@ -1,9 +1,10 @@
-//! The space quota of a managed etcd (decision 0024).
+//! The NOSPACE alarm that the hub raises in place of etcd (decision 0024).
 //!
-//! A full etcd stores neither a hub's election nor a move, and a full standby never gets to the delete that frees it.
-//! So a managed etcd runs with a higher limit, and the gate enforces the quota. Clients see etcd's error and alarm.
+//! A full etcd can store neither a hub's election nor a move of the home. A full standby also never reaches the delete that would
+//! free it. So a managed etcd (an etcd that Meridian runs) gets a higher limit than the quota, and the hub's gate enforces the
+//! quota. Clients see etcd's usual error and alarm, and can only read and delete.
 //!
-//! They see the same, with any etcd, while the keys nearly fill the memory of a site's machine.
+//! The hub raises the same alarm, with any etcd, while the keys nearly fill the memory of a site's machine.
 
 use std::{
     collections::BTreeSet,
@@ -20,12 +21,13 @@ use prost::Message;
 
 /// The NOSPACE alarm that clients see.
 pub(crate) struct SpaceAlarm {
-    /// In bytes. `None` if etcd enforces its own quota.
+    /// The quota in bytes. `None` if etcd enforces its own quota.
     quota: Option<u64>,
     /// The size in bytes of the largest database file, as last measured.
     size: AtomicU64,
     is_over_quota: AtomicBool,
-    /// The sites that have a machine whose memory is nearly full, and whether there are any.
+    /// The sites that have a machine whose memory is nearly full. The flag says whether there is any such site, so that calls need
+    /// no lock.
     short_of_memory: (Mutex<BTreeSet<String>>, AtomicBool),
 }
 
@@ -67,9 +69,9 @@ impl SpaceAlarm {
         *current.lock() = sites;
     }
 
-    /// Notes the size in bytes of the largest member's file.
+    /// Records the size in bytes of the largest member's file, and raises or clears the alarm.
     ///
-    /// Every alarm causes a defragmentation, so it lasts until a tenth of the quota is free.
+    /// Every alarm causes a defragmentation. To keep alarms rare, an alarm lasts until a tenth of the quota is free.
     pub(crate) fn observe(&self, size: u64) {
         let Some(quota) = self.quota else {
             return;
@@ -88,7 +90,8 @@ impl SpaceAlarm {
         }
     }
 
-    /// Adds the quota and the alarm to etcd's response, and completes a request to disarm that etcd has permitted.
+    /// Adds the hub's quota and alarm to etcd's response to a `Status` or `Alarm` call. If etcd has permitted a request to disarm,
+    /// also clears the alarm, provided that the file is below the quota.
     pub(super) fn handle_response(
         &self,
         call: &Call,

@@ -1,9 +1,11 @@
 //! Rejects auth tokens that a former home issued, if they would make etcd block.
 //!
-//! A simple token (`PREFIX.INDEX`) contains the raft index at which it was issued, and etcd waits to reach
-//! that index before it validates the token. After a move to a cluster with a shorter raft log, clients would
-//! hang instead of logging in again. The hub rejects a token only if two things are true: a request with the
-//! token times out, and etcd promptly rejects a deliberately invalid token, which shows that it is responsive.
+//! A simple token (`PREFIX.INDEX`) contains the raft index at which it was issued, and etcd waits to reach that index before it
+//! validates the token. After a move to a cluster with a shorter raft log, clients would hang instead of logging in again. So the
+//! hub's gate tries an unknown token on an empty transaction before it sends the call.
+//!
+//! The hub rejects the token only if two things are true: the request with the token times out, and etcd promptly rejects a
+//! deliberately invalid token, which shows that etcd is responsive.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,7 +53,7 @@ impl TokenChecker {
         // etcd ignores an old token on a login request.
         call.method != Method::AuthAuthenticate
             && index_of(&call.metadata).is_some_and(|index| !self.is_applied(epoch, index))
-            // A known token is from this home, or is replaced.
+            // A token that the hub knows was either issued by this home, or is replaced before the call is sent.
             && self.users.logins.find(&call.metadata).is_none()
     }
 
@@ -69,7 +71,8 @@ impl TokenChecker {
         }
     }
 
-    /// Tries the token on a read first. A blocked call would keep its turn at etcd, and a write would delay a switchover.
+    /// Tries the token on an empty transaction, at the first home. If the call itself blocked, it would occupy a turn at etcd, and
+    /// a write would also delay a switchover.
     async fn check_with_read(
         &self,
         epoch: Epoch,
@@ -134,12 +137,12 @@ impl TokenChecker {
     }
 }
 
-/// Whether etcd promptly rejects an invalid token. With authentication disabled, etcd 3.4 does and 3.6 does not.
+/// Whether etcd promptly rejects an invalid token. With authentication disabled, etcd 3.4 rejects it and etcd 3.6 ignores it.
 async fn validates_tokens(home: &dyn Home) -> bool {
     probe(home, Some(AsciiMetadataValue::from_static(INVALID_TOKEN))).await == ProbeResult::Rejected
 }
 
-/// Sends an empty transaction.
+/// Sends an empty transaction with `token`, and reports how etcd reacts within [`PROBE_TIMEOUT`].
 async fn probe(home: &dyn Home, token: Option<AsciiMetadataValue>) -> ProbeResult {
     let mut call = Call::new(Method::KvTxn, Bytes::new());
     if let Some(token) = token {

@@ -1,4 +1,10 @@
-//! The gate's last layer before etcd: it follows changes of users, notes logins, and replaces the tokens of former homes.
+//! The last stage between the hub's gate and etcd. It keeps clients logged in across moves of the home.
+//!
+//! etcd's users and tokens are not in the revision log, and a token works only in the cluster that issued it. So [`UserLayer`]:
+//!
+//! - applies each change of users to the hub's copy, which the hub sends to the standbys,
+//! - records each login (see `users::logins`),
+//! - replaces a token of a former home with a token of this cluster, by repeating the recorded login.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,6 +35,7 @@ use crate::{
     },
 };
 
+/// Wraps the site's etcd as a [`Home`] that tracks users and logins.
 pub(crate) struct UserLayer {
     pub(crate) etcd: Arc<dyn Home>,
     pub(crate) users: Arc<UserState>,
@@ -69,8 +76,9 @@ impl UserLayer {
     async fn log_in(&self, call: Call) -> Result<Reply, CallError> {
         let epoch = self.authority.state().authority.epoch();
         let reply = self.etcd.unary(call.clone()).await?;
-        // Mirrors log in again by themselves.
-        if let Some(epoch) = epoch.filter(|_| !call.is_ungated)
+        // The login of a mirror is not recorded, because mirrors log in again by themselves.
+        if let Some(epoch) = epoch
+            && !call.is_ungated
             && let Some((user, token)) = operations::login(&call, &reply)
         {
             self.users.logins.add(epoch, user, &call.message, token);
@@ -83,7 +91,7 @@ impl UserLayer {
         epoch.is_some_and(|epoch| epoch != presented.epoch)
     }
 
-    /// Returns the token of `call`, if it was issued in another epoch than `epoch`.
+    /// Returns the token of `call`, if the hub knows it and it was issued in an epoch other than `epoch`.
     pub(super) fn former_token(&self, epoch: Epoch, call: &Call) -> Option<Presented> {
         if epoch <= Epoch::FIRST || call.method == Method::AuthAuthenticate {
             return None;
@@ -92,10 +100,10 @@ impl UserLayer {
         presented.filter(|presented| presented.epoch != epoch)
     }
 
-    /// Waits until the token of `call` has a replacement.
+    /// Waits until the former home's token in `call` has a replacement.
     ///
-    /// After a move, all clients need a login at once, and etcd checks only a few passwords per second. A call waits for
-    /// that here, where it holds no turn at etcd and delays no switchover.
+    /// After a move, all clients need a login at once, and etcd checks only a few passwords per second. The gate lets a call wait
+    /// here, before the call occupies a turn at etcd or counts as a write that a switchover must wait for.
     pub(super) async fn prepare(
         &self,
         presented: &Presented,
@@ -110,7 +118,8 @@ impl UserLayer {
         }
     }
 
-    /// Returns a token of this home that replaces a former home's. It is not `rejected`. The caller sets the timeout.
+    /// Returns a token of this home that replaces a former home's token, and logs in if necessary. The result differs from
+    /// `rejected`, a replacement that etcd has just refused. The caller sets the timeout.
     async fn replace(
         &self,
         presented: &Presented,
@@ -123,13 +132,15 @@ impl UserLayer {
             Replacement::Known(token) => return Ok(token),
             Replacement::Needed(login) => login,
         };
-        // etcd continues a login if its client gives up, so the next client must not send another.
+        // The login runs in its own task. etcd continues a login even if the client gives up, so the next client must wait for this
+        // login instead of sending another.
         let (sender, result) = oneshot::channel();
         let users = self.users.clone();
         let (etcd, load) = (self.etcd.clone(), self.load.clone());
         let stop = self.tasks.token();
         self.tasks.spawn("login", async move {
-            // Without a turn, the logins would take all of etcd's CPUs, and it would seem to have failed.
+            // The login waits for a turn like any call. Otherwise the logins would take all of etcd's CPUs, and etcd would seem to
+            // have failed.
             let send = |call: Call| async move {
                 let turn = load.admit(&call, || false).await?;
                 turn.send(&call, etcd.unary(call.clone())).await
@@ -142,7 +153,8 @@ impl UserLayer {
         result.await.map_err(|_| CallError::no_connection())?
     }
 
-    /// Sends a call with the replacement of its token, and also returns that replacement.
+    /// Sends a call with the replacement of its token, and also returns that replacement. If etcd refuses the replacement as
+    /// outdated, logs in again and retries once.
     async fn send_as(
         &self,
         presented: &Presented,

@@ -1,4 +1,7 @@
-//! Bounds the memory of the calls that wait at the gate, as they do while the home moves.
+//! Limits the number and the size of the calls that wait at the hub's gate, for example while the home moves.
+//!
+//! All clients share a soft limit. A client with only a few waiting calls may exceed it, up to a hard limit. So one busy client can
+//! neither exhaust the hub's memory nor make the calls of other clients fail.
 
 use std::collections::HashMap;
 
@@ -9,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::metrics::CALLS_WAITING;
 
-/// For all clients together: ten seconds at 1,000 writes per second, or about forty requests of etcd's maximum size.
+/// The limit for all clients together: ten seconds at 1,000 writes per second, or about forty requests of etcd's maximum size.
 const SOFT_LIMIT: Usage = Usage {
     calls: 10_000,
     bytes: 64 << 20,
@@ -70,7 +73,7 @@ pub(super) struct Waiting<'a> {
 }
 
 impl WaitingCalls {
-    /// Counts a call, or with `None` a stream or read index. Fails with "too many requests" if there is no room for it.
+    /// Counts a waiting call. `call` is `None` for a stream or a read index. Fails with "too many requests" if a limit is reached.
     pub(super) fn add(&self, call: Option<&Call>) -> Result<Waiting<'_>, CallError> {
         let bytes = call.map_or(0, |call| call.message.len());
         let client = Origin {

@@ -1,4 +1,6 @@
-//! Copying snapshots and following the log.
+//! Tests that a logical mirror copies the selected prefixes of the home, and then follows the log.
+//!
+//! The mirror is also killed at random points, and must continue from its checkpoint, the position that it stores on the standby.
 
 use std::time::Duration;
 
@@ -62,7 +64,7 @@ async fn repeatedly_killed_copy_completes() {
     let mut last = 0;
     for round in 0..10u64 {
         let mirror = clusters.mirror_with(config.clone());
-        // Kill it at a random point after its first writes.
+        // Kill the mirror at a random point after its first writes.
         eventually("it writes", async || {
             let now = clusters.standby.revision().await.get();
             now > last + 2 + round as i64 * 3 || mirror.tracker.status().mirrored_revision > 0
@@ -243,7 +245,7 @@ async fn revision_larger_than_a_request_is_split() {
         &[],
     );
     let mirror = clusters.mirror("one", rules.clone());
-    // These fit into a request at the home, but not with the longer prefix.
+    // These operations fit into one request at the home, but not with the longer prefix on the standby.
     let op = |n: usize| put(&format!("k{n:05}"), &[b'v'; 30]);
     for from in [0, 14_000] {
         clusters
@@ -253,7 +255,7 @@ async fn revision_larger_than_a_request_is_split() {
     }
     clusters.home.put("largest", "v".repeat(1_400_000)).await;
     clusters.assert_mirrored(&mirror, &rules, &[]).await;
-    // One request at the home, 28,000 events here.
+    // This is one request at the home, but 28,000 deletes for the mirror.
     let all = WriteOp::DeleteRange {
         key: "k".into(),
         end: "l".into(),

@@ -1,4 +1,6 @@
-//! Mirrors that read what other mirrors write.
+//! Tests that logical mirrors, which copy prefixes between clusters, refuse to form a loop.
+//!
+//! A chain of mirrors is allowed. A mirror whose writes would return to the keys that it reads must stop before it copies anything.
 
 use meridian_home::scoped;
 use meridian_keyspace::{KeyRange, KeyScope};
@@ -33,7 +35,7 @@ async fn mirror_that_would_close_a_loop_writes_nothing_and_names_the_others() {
         standby: b,
     } = Clusters::start(newest(), 1).await;
     let c = TestCluster::etcd(newest()).await;
-    // The second mirror of the chain starts first, so it must notice the other while it runs.
+    // The second mirror of the chain starts first, so it must notice the first mirror while it is already running.
     let second = start("second", ("b/", "c/"), &b, &c);
     second.wait_for_state(State::Following).await;
     let first = start("first", ("a/", "b/"), &a, &b);

@@ -1,4 +1,6 @@
-//! Outages and limits of either cluster.
+//! Tests a logical mirror, which copies selected prefixes into another cluster, under outages and request limits of either cluster.
+//!
+//! The mirror must apply each write exactly once. After an outage in which leases may have expired, it must copy the keys again.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! Cases in which a mirror must not write: conflicts, promotions and a restored home.
+//! Tests the cases in which a logical mirror, which copies selected prefixes into another cluster, must stop instead of writing.
+//!
+//! These are conflicts with other mirrors, changed rules, a copy that was promoted for use by clients, and a home that was replaced
+//! or restored from a backup.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -51,16 +54,18 @@ async fn mirrors_share_a_standby_unless_their_targets_overlap() {
     }
     let left = rules(&[("a/", "x/a/")], &[]);
     let right = rules(&[("b/", "x/b/")], &[]);
-    let one = clusters.mirror("left", left.clone());
-    one.wait_for_revision(clusters.home.revision().await).await;
-    let two = clusters.mirror("right", right.clone());
+    let left_mirror = clusters.mirror("left", left.clone());
+    left_mirror
+        .wait_for_revision(clusters.home.revision().await)
+        .await;
+    let right_mirror = clusters.mirror("right", right.clone());
     clusters
         .home
         .write(vec![delete("a/1"), delete("b/2")])
         .await;
     let now = clusters.home.put("a/new", "v").await;
-    one.wait_for_revision(now).await;
-    two.wait_for_revision(now).await;
+    left_mirror.wait_for_revision(now).await;
+    right_mirror.wait_for_revision(now).await;
     let count = |prefix: &'static [u8]| {
         let all = clusters.standby.all();
         async move {
@@ -75,8 +80,8 @@ async fn mirrors_share_a_standby_unless_their_targets_overlap() {
     let error = over.wait_for_error().await;
     assert!(matches!(error, LogicalError::Overlap { .. }), "{error}");
     assert_eq!(count(b"x/").await, 39);
-    one.kill().await;
-    two.kill().await;
+    left_mirror.kill().await;
+    right_mirror.kill().await;
     clusters.stop().await;
 }
 

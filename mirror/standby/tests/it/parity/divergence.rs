@@ -1,4 +1,6 @@
-//! A foreign write on the standby is detected and reported, and stops the mirror.
+//! Tests that a parity mirror detects a *foreign* write: a write to the standby by any other client.
+//!
+//! After such a write, the standby's revision numbers no longer match the home's. The mirror must report that and stop.
 
 use bytes::Bytes;
 use meridian_home::cluster::{Step, WriteOp};
@@ -111,7 +113,7 @@ async fn foreign_write_is_detected_within_a_batch() {
     let sent = pair.chaos.recorded().len();
     pair.chaos.open(false);
     let restarted = pair.mirror("again");
-    // Without the guard's version, one of these would match after the foreign write.
+    // If the mirror did not compare the version of its guard key, one of these transactions would match after the foreign write.
     pair.chaos.wait_for_sent(sent + 16).await;
     let foreign = pair.standby.put("foreign", "v").await;
     pair.chaos.open(true);
@@ -179,7 +181,7 @@ async fn home_configured_as_its_own_standby_is_not_touched() {
         3,
     );
     pair.chaos = ChaosHome::new(pair.home.home().clone(), 3);
-    // An earlier mirror may have left a marker.
+    // An earlier mirror may have left a marker, the lease that identifies a standby.
     let hold = Hold::of_seconds(1);
     let client = LeaseId::new(7);
     let marker = pair.home.lease_grant(MARKER, marker_ttl(hold)).await;

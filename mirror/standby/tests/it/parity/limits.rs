@@ -1,6 +1,9 @@
-//! The largest and oddest revisions that etcd accepts are mirrored into a standby with the same flags.
+//! Tests that the largest and oddest revisions that etcd accepts can be mirrored into a standby with the same flags.
 //!
-//! `cargo xtask campaign mirror-limits` runs this with other seeds and limits.
+//! Each round creates a *family* of keys that is several times as large as a request, and changes it with one request of the
+//! maximum size. The mirror cannot replay such a revision key by key, and has to find a smaller equivalent.
+//!
+//! `cargo xtask campaign mirror-limits` runs these tests with other seeds and limits.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +82,8 @@ fn txn(success: Vec<RequestOp>) -> TxnRequest {
     }
 }
 
-/// Keys in groups. A group's keys share a prefix that is as short as possible, so that a client's bounds are too.
+/// The keys of one round, in groups. A group's keys share a prefix that is as short as possible, so that a client's range bounds
+/// are short too.
 struct Family {
     prefix: Vec<u8>,
     groups: usize,
@@ -88,7 +92,7 @@ struct Family {
 }
 
 impl Family {
-    /// The families are several times as large as a request.
+    /// Creates the family of a round. It is several times as large as the request `limit`.
     fn new(round: usize, limit: usize, rng: &mut Rng) -> Self {
         let (prefix_bytes, groups, tail_bytes, value_bytes) = match round % 5 {
             0 => (1, limit / 12, rng.usize(..30), 1),
@@ -97,7 +101,7 @@ impl Family {
             3 => (rng.usize(60..200), limit / 100, 20, 100),
             _ => (limit / rng.usize(3..20), 12, limit / 4, 0),
         };
-        // On both sides of the guard, with no other family in between.
+        // Families lie on both sides of the mirror's guard key, with no other family between them and that key.
         let first = rng.choice([round as u8, u8::MAX - round as u8]).unwrap();
         Self {
             prefix: vec![first; prefix_bytes],
@@ -140,7 +144,7 @@ impl Family {
         let mut runs = vec![Vec::new()];
         let mut kinds = 0..[3, 9, 9][round % 4];
         if round % 4 == 2 {
-            // Only this kind of delete lets the transaction put keys in its range, old ones or new ones.
+            // Only a delete without an upper bound lets the same transaction put keys in its range, whether they are old or new.
             runs[0].push(delete(&self.group(rng.usize(..self.groups / 2)), b"\0"));
             bytes -= runs[0][0].encoded_len();
             kinds = [6..7, 6..9][rng.usize(..2)].clone();

@@ -1,4 +1,6 @@
-//! Random operations that cover every kind of revision.
+//! Generates random operations on the home for the property tests in `replay.rs`.
+//!
+//! Together they create every kind of revision that a parity mirror has to replay.
 
 use bytes::Bytes;
 use meridian_home::cluster::{Cluster, Step, WriteOp};
@@ -35,7 +37,7 @@ pub(super) enum Operation {
     },
     Delete(usize),
     PutThenDelete(usize),
-    /// A transaction: puts where there is a value, else deletes.
+    /// A transaction that puts each key with a value, and deletes the others.
     Txn(Vec<(usize, Option<Vec<u8>>)>),
     /// A transaction that may write a key twice, with an unbounded delete in the middle.
     TxnWithRepeats(Vec<(usize, Option<Vec<u8>>)>, Option<usize>),
@@ -157,7 +159,9 @@ fn repeated_writes(parts: &[(usize, Option<Vec<u8>>)], from: Option<usize>) -> V
     let mut deleted = Vec::new();
     let mut ops = Vec::new();
     for (place, (key, value)) in parts.iter().enumerate() {
-        if let Some(from) = from.filter(|_| place == parts.len() / 2) {
+        if let Some(from) = from
+            && place == parts.len() / 2
+        {
             ops.push(WriteOp::DeleteRange {
                 key: Bytes::from_static(KEYS[from]),
                 end: Bytes::from_static(b"\0"),

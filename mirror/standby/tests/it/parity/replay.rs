@@ -1,4 +1,6 @@
-//! The standby gets the home's exact history, whatever happens to the transactions or the log.
+//! Tests that a parity mirror gives the standby exactly the home's history, with the same revision numbers.
+//!
+//! That must hold although transactions are lost, repeated or reordered, a second mirror runs, or the home's log fails.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -43,12 +45,12 @@ async fn check_replay(pair: Pair, before: &[Operation], after: &[Operation]) {
     }
     pair.chaos.reliable(false);
     let first = pair.mirror("first");
-    let (one, two) = after.split_at(after.len() / 2);
-    for operation in one {
+    let (first_half, second_half) = after.split_at(after.len() / 2);
+    for operation in first_half {
         operation.apply(&pair.home).await;
     }
     let second = pair.mirror("second");
-    for operation in two {
+    for operation in second_half {
         operation.apply(&pair.home).await;
     }
     first.stop().await;
@@ -167,7 +169,7 @@ async fn resent_transactions_change_nothing() {
         }
         assert_identical(&pair.home, &pair.standby, at).await;
     }
-    // The same, concurrently with new revisions.
+    // Send the recorded transactions again, this time concurrently with new revisions.
     let calls = pair.chaos.recorded();
     let home = &pair.home;
     let standby = pair.standby.home();
@@ -199,24 +201,24 @@ async fn transactions_in_any_order_make_a_prefix_of_the_history() {
     mirror.stop().await;
     let expected = commits(&pair.home, last).await;
     let mut calls = pair.chaos.recorded();
-    let other = Pair::embedded(9);
+    let fresh_pair = Pair::embedded(9);
     let mut rng = fastrand::Rng::with_seed(9);
     let mut rounds = 0;
-    while other.standby.revision().await < last {
+    while fresh_pair.standby.revision().await < last {
         rng.shuffle(&mut calls);
         for call in calls.clone() {
-            other.standby.home().unary(call).await.unwrap();
+            fresh_pair.standby.home().unary(call).await.unwrap();
         }
-        let at = other.standby.revision().await;
-        let actual = commits(&other.standby, at).await;
+        let at = fresh_pair.standby.revision().await;
+        let actual = commits(&fresh_pair.standby, at).await;
         assert_eq!(actual, expected[..actual.len()], "a prefix, at {at}");
         rounds += 1;
         assert!(rounds < 2_000, "stuck at revision {at}");
     }
     assert!(rounds > 1, "the order was not shuffled");
-    assert_eq!(other.standby.revision().await, last);
+    assert_eq!(fresh_pair.standby.revision().await, last);
     assert!(last > Revision::new(50));
-    other.stop().await;
+    fresh_pair.stop().await;
     pair.stop().await;
 }
 
@@ -234,7 +236,7 @@ async fn check_repeated_keys(pair: Pair) {
         vec![put("a"), put("b"), put("z")],
         vec![put("a"), delete("a")],
         vec![put("new"), put("b"), delete("new"), put("c")],
-        // The guard lies between "b" and "z".
+        // The mirror's guard key lies between "b" and "z".
         vec![delete_from("b"), put("z"), put("b")],
         vec![delete_from("z"), put("z"), delete("z")],
         vec![put("after")],

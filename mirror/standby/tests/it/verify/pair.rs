@@ -1,4 +1,6 @@
-//! A home and a standby, connected by a minimal replay that can corrupt what it writes.
+//! A fixture for the tests of the verification: a home and a standby, connected by a minimal replay.
+//!
+//! Unlike the real mirror, this replay can corrupt what it writes, so that the verification has differences to find.
 
 use futures_util::StreamExt;
 use meridian_home::cluster::{CheckpointResult, CheckpointedWrite, Cluster, WriteOp};
@@ -104,7 +106,7 @@ pub(super) async fn start_replay(
 struct Replay {
     standby: Cluster,
     corrupt: Corruption,
-    /// The guard's mod_revision; zero when it is not there.
+    /// The `mod_revision` of the mirror's guard key, or zero if that key does not exist.
     guard: Revision,
     at: Revision,
 }

@@ -1,5 +1,9 @@
-//! Runs the arbiter protocol of three sites whose clocks drift, which the tests on Tokio's one clock cannot do.
-//! Messages are lost and late, and hubs freeze and are replaced. A bucket also loses its object, or gets an older one back.
+//! Tests the arbiter's state machine with three sites whose clocks drift. The tests of whole sites cannot do that, because they
+//! share Tokio's clock.
+//!
+//! Messages are lost and late, and hubs freeze and are replaced. With a bucket as the arbiter, its object is also deleted, or
+//! replaced with an older version. Two sites must never hold the home's lease at once, and no takeover may lose a revision that
+//! clients have seen.
 
 use fastrand::Rng;
 use meridian_home::Durability;
@@ -19,7 +23,7 @@ const RUN_MS: u64 = 40_000;
 const TWO_HOMES: &str = "two sites have a lease";
 const LOST_WRITE: &str = "a standby without a released revision has taken over";
 
-/// A mistake in the code around the machine, or in what it assumes.
+/// A deliberate mistake in the code around the machine, or in its assumptions. The simulation must detect each of them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bug {
     TooMuchDrift,
@@ -32,26 +36,26 @@ enum Bug {
 
 struct Site {
     machine: Machine,
-    /// The topology record and the last revision of its cluster.
+    /// The site's topology record and the last revision of its cluster.
     record: Topology,
     revision: Revision,
     /// What each standby has reported in the record's epoch.
     positions: [Revision; 3],
-    /// Microseconds of its clock per true millisecond.
+    /// The speed of the site's clock, in microseconds per true millisecond.
     rate: u64,
     frozen_until: u64,
-    /// Whether it has lost its connection to each site. Its own index stands for the arbiter.
+    /// Until when the site is cut off from each other site. Its own index stands for the arbiter.
     cut_until: [u64; 3],
-    /// When its request to the arbiter was sent.
+    /// When the site sent its pending request to the arbiter.
     request: Option<Instant>,
 }
 
 enum Message {
     Request(Instant, ArbiterRequest),
     Response(Instant, Response),
-    /// From the home, with its record and its log up to this revision.
+    /// A heartbeat from the home, with the home's record and its log up to this revision.
     Heartbeat(usize, Instant, Heartbeat, Topology, Revision),
-    /// From a standby, with the heartbeat's epoch and its position.
+    /// A standby's response, with the heartbeat's epoch and the standby's position.
     Answer(usize, Instant, Epoch, Option<Duration>, Revision),
 }
 
@@ -73,7 +77,7 @@ impl Site {
     }
 }
 
-/// Returns the number of takeovers.
+/// Runs one seed. Returns the number of takeovers, or the guarantee that was violated.
 fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static str> {
     let mut random = Rng::with_seed(seed);
     let start = Instant::now();
@@ -267,13 +271,13 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
                 site.machine.handle_response(now, now, Response::Failed);
             }
             if is_running && site.machine.home_epoch().is_none() {
-                let claim = site
-                    .machine
-                    .should_take_over(now)
+                let should_take_over = site.machine.should_take_over(now);
+                let claim = should_take_over
                     .then(|| (Claim::Automatic(site.revision), site.record.clone()));
                 site.machine.set_claim(claim);
                 if let Some(epoch) = site.machine.granted_epoch(now) {
-                    // An older object can name a standby that is no longer in sync.
+                    // A loss is excused if the object was tampered with, because an older object can name a standby that is no
+                    // longer in sync.
                     if site.revision < released && !was_tampered_with {
                         return Err(LOST_WRITE);
                     }
@@ -331,7 +335,8 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
 
 #[test]
 fn seeded_drift_gives_no_two_sites_a_lease_and_loses_no_released_revision() {
-    // These runs are much cheaper than those of whole sites, whose settings they share.
+    // These runs use the same environment variables as the runs of whole sites. They are much cheaper, so each seed there stands
+    // for many here.
     let first = setting("SEED").unwrap_or(0) * SEEDS;
     let count = setting("SEEDS").unwrap_or(1) * SEEDS;
     for store in [ArbiterKind::Cluster, ArbiterKind::Bucket] {

@@ -1,4 +1,8 @@
-//! Gives a client's snapshot the original TTLs, so that its leases expire after a restore into plain etcd.
+//! Restores the original TTLs of leases in a snapshot that a client downloads, for example with `etcdctl snapshot save`.
+//!
+//! A site's etcd holds every lease with a TTL of decades, because the hub expires leases itself. In a snapshot that is restored
+//! into plain etcd, those leases would never expire. So the gate edits the database file as it streams through, and replaces the
+//! checksum at its end.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::BoxStream};
@@ -16,7 +20,8 @@ use super::{Gate, Leases, TTL_MIN_S};
 
 type Messages = BoxStream<'static, Result<Bytes, CallError>>;
 
-/// What etcd sends next. The last part of the database and the checksum both have no remaining bytes.
+/// The part of the snapshot that etcd sends next. It must be tracked, because both the last part of the database and the checksum
+/// report zero remaining bytes.
 enum Next {
     Database(TtlEditor),
     Checksum(TtlEditor),
@@ -24,7 +29,7 @@ enum Next {
 }
 
 impl Gate {
-    /// Edits the responses to `Snapshot`.
+    /// Edits the responses to a `Snapshot` call, so that the leases in the file have their original TTLs.
     pub(in crate::serve::gate) async fn with_original_ttls(&self, messages: Messages) -> Messages {
         self.leases.wait_until_loaded().await;
         let gate = self.this();
@@ -63,7 +68,9 @@ impl Next {
     }
 }
 
-/// Returns the TTL that plain etcd needs for a lease, or `None` if that is `granted`. An override just expires there.
+/// Returns the TTL that plain etcd needs for a lease, or `None` if `granted` is correct.
+///
+/// An override (a lease that only stores the TTL of another lease) gets the shortest TTL, so that it expires soon after a restore.
 fn plain_ttl(leases: &Leases, id: LeaseId, granted: i64) -> Option<i64> {
     let table = leases.table.lock();
     if table.overrides.contains_key(&override_id(id)) {

@@ -1,4 +1,7 @@
-//! The leases that wait to be ended. Their owners take turns, so that one client's storm delays no other's lease.
+//! The queue of etcd leases whose TTL may have run out, and that the hub has yet to check and revoke.
+//!
+//! The clients that granted the leases take turns. So if thousands of one client's leases expire at once, the leases of other
+//! clients are still revoked on time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,7 +11,7 @@ use std::{
 use meridian_keyspace::LeaseId;
 use meridian_runtime::limits::Origin;
 
-/// Clients take turns, and so do the connections of a client.
+/// A queue that is round-robin over clients, and within each client over its connections.
 #[derive(Default)]
 pub(super) struct Overdue(Turns<Origin, Turns<u32, VecDeque<LeaseId>>>);
 
