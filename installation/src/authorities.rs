@@ -1,4 +1,9 @@
-//! The CAs that all hubs share, and that can be replaced (decision 0040).
+//! The certificate authorities (CAs) that all hubs share, and that can be replaced (decision 0040).
+//!
+//! An installation starts with the root CA of `meridian init`. That root has to be replaceable, because a removed hub still
+//! has CA keys on its disk. The record (the list of machines that every node has) therefore contains the newer CAs, with
+//! each private key encrypted for each hub. Clients and etcd trust separate roots, so etcd's root can change without
+//! affecting clients.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +12,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::keys::{Key, PublicKey, issuer_names};
 
-/// How many retired roots the links know, including the first one.
+/// How many retired roots the links still accept, including the installation's first root.
 const RETIRED_MAX: usize = 8;
 
 /// A CA whose key every hub can decrypt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SharedCa {
     pub(crate) public: PublicKey,
-    /// The certificate of its root, which may be its own.
+    /// The certificate of the CA's root, which may be the CA's own certificate.
     pub(crate) root: String,
-    /// Its chain without the root.
+    /// The CA's certificate chain without the root.
     pub(crate) issuers: String,
-    /// Its key, encrypted for each hub.
+    /// The CA's private key, encrypted for each hub.
     sealed: BTreeMap<PublicKey, String>,
 }
 
@@ -53,20 +58,20 @@ impl SharedCa {
     }
 }
 
-/// What has replaced the root of `meridian init`, and the hubs' own CAs below it.
+/// The CAs that have replaced the root of `meridian init` and the hubs' own CAs below that root.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authorities {
-    /// Under the root that clients trust.
+    /// The CA that issues certificates under the root that clients trust.
     pub(crate) current: Option<SharedCa>,
-    /// The root that clients trust too during a rotation, and alone afterwards.
+    /// The new root. During a rotation clients trust both roots, and afterwards only this root.
     pub(crate) next: Option<SharedCa>,
     /// The certificate of `next` from the operator's CA.
     pub(crate) next_endorsement: String,
     /// The only root that etcd trusts.
     pub(crate) etcd: Option<SharedCa>,
-    /// The one that a member trusts until it has restarted.
+    /// etcd's previous root, which a member trusts until it has restarted.
     pub(crate) former_etcd: Option<SharedCa>,
-    /// The root of `meridian init`, and the last roots after it. Stored topology records are signed under them.
+    /// The root of `meridian init`, and the most recently retired roots. Stored topology records were signed under these roots.
     pub(crate) retired: Vec<String>,
 }
 
@@ -75,14 +80,14 @@ impl Authorities {
         *self == Self::default()
     }
 
-    /// The CAs to which a certificate has a further path, after that to the clients' root.
+    /// The CAs to which each certificate needs a further path, in addition to its path to the clients' root.
     pub(crate) fn further(&self) -> impl Iterator<Item = &SharedCa> {
         [&self.next, &self.etcd, &self.former_etcd]
             .into_iter()
             .flatten()
     }
 
-    /// Encrypts all keys for exactly these `hubs`. `own` is the node key of one that has them.
+    /// Encrypts all CA keys for exactly these `hubs`. `own` is the node key of a hub that can already decrypt them.
     pub(crate) fn share(&mut self, own: &Key, hubs: &[PublicKey]) -> Result<()> {
         let all = [
             &mut self.current,
@@ -101,7 +106,7 @@ impl Authorities {
         Ok(())
     }
 
-    /// Makes `next` the current CA, in place of the one under `root`.
+    /// Makes `next` the current CA, and adds the former `root` to the retired roots.
     pub(crate) fn retire(&mut self, root: String) {
         self.current = self.next.take();
         self.retired.push(root);
@@ -114,7 +119,7 @@ impl Authorities {
     pub(crate) fn check_paths(&self, chain: &str, root: &PublicKey) -> Result<()> {
         let names = issuer_names(chain)?;
         let mut wanted = self.further().map(|ca| &ca.public).chain([root]);
-        // OpenSSL tries only the first path.
+        // The path to the clients' root must come first, because OpenSSL tries only the first path.
         let is_first = |ca: &SharedCa| names.get(1) == Some(&ca.public.ca_name("nodes"));
         ensure!(
             wanted.all(|key| names.contains(&key.ca_name("nodes")))

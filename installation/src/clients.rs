@@ -1,4 +1,8 @@
-//! The record's list of client certificates, and of the clients whose access was revoked (decision 0040).
+//! The list of client certificates and of revoked clients, which is part of the installation's record (decision 0040).
+//!
+//! A hub can issue a certificate while the home is unreachable, and add it to the record later. So lists must merge in any
+//! order. Revoking a name ends all of that name's earlier certificates, including certificates that were never listed: for
+//! a revoked name, only listed certificates are valid.
 
 use std::collections::BTreeMap;
 
@@ -19,23 +23,23 @@ const WARNING_MS_MAX: i64 = 30 * DAY_MS;
 pub struct Clients {
     /// The certificates that are not revoked, by their [fingerprint](meridian_runtime::tls::fingerprint).
     pub certificates: BTreeMap<String, ClientCertificate>,
-    /// By name. Of such a client's certificates, only the listed ones are valid.
+    /// The revocations, by client name. Of such a client's certificates, only the listed certificates are valid.
     pub revoked: BTreeMap<String, Revocation>,
 }
 
 /// A certificate from `meridian credentials`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientCertificate {
-    /// Its common name.
+    /// The certificate's common name.
     pub name: String,
-    /// In Unix milliseconds.
+    /// When the certificate expires, in Unix milliseconds.
     pub expires: i64,
     pub(crate) days: u32,
-    /// The id of its CA's key.
+    /// The id of the key of the issuing CA.
     pub(crate) ca: String,
-    /// The time of the name's last revocation that its issuer knew.
+    /// The time of the name's last revocation, as far as the issuing hub knew. Any later revocation ends this certificate.
     pub(crate) after: i64,
-    /// The certificate itself, if regions without a site are to get it. It is dropped when it has expired.
+    /// The certificate itself, if it is published for regions without a site. The text is dropped when the certificate has expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pem: Option<String>,
 }
@@ -43,7 +47,7 @@ pub struct ClientCertificate {
 /// The last revocation of a name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
-    /// In Unix milliseconds.
+    /// When the name was revoked, in Unix milliseconds.
     pub time: i64,
     /// When the last revoked certificate expires.
     pub(crate) until: i64,
@@ -61,11 +65,14 @@ impl Clients {
         self.certificates.len() + self.revoked.len()
     }
 
-    /// Adds `other`. The list must be discarded after an error.
+    /// Adds the entries of `other`, and drops the certificates that a revocation ends. The list must be discarded after an error.
     pub(crate) fn merge(&mut self, other: &Self, now: i64) -> Result<()> {
-        let names = other.certificates.values().map(|it| &it.name);
+        let names = other
+            .certificates
+            .values()
+            .map(|certificate| &certificate.name);
         for name in names.chain(other.revoked.keys()) {
-            // The operator's CA can issue any common name.
+            // Check only the length and control characters, because the operator's CA can issue any common name.
             ensure!(
                 (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control),
                 "a client's name must have 1 to {NAME_BYTES_MAX} bytes, and no control character"
@@ -77,25 +84,27 @@ impl Clients {
             own.until = own.until.max(new.until);
         }
         self.certificates.extend(other.certificates.clone());
-        self.certificates
-            .retain(|_, it| match self.revoked.get_mut(&it.name) {
-                Some(revocation) if revocation.time > it.after => {
-                    revocation.until = revocation.until.max(it.expires);
+        self.certificates.retain(
+            |_, certificate| match self.revoked.get_mut(&certificate.name) {
+                Some(revocation) if revocation.time > certificate.after => {
+                    revocation.until = revocation.until.max(certificate.expires);
                     false
                 }
                 Some(_) | None => true,
-            });
+            },
+        );
         for certificate in self.certificates.values_mut() {
             if certificate.expires <= now {
                 certificate.pem = None;
             }
         }
-        // Not earlier, because a clock that is ahead would end revocations.
+        // Drop expired entries only when the list is full. Otherwise a clock that is ahead would end revocations too early.
         if self.len() > ENTRIES_MAX {
-            self.certificates.retain(|_, it| it.expires > now);
+            self.certificates
+                .retain(|_, certificate| certificate.expires > now);
         }
         if self.len() > ENTRIES_MAX {
-            self.revoked.retain(|_, it| it.until > now);
+            self.revoked.retain(|_, revocation| revocation.until > now);
         }
         ensure!(
             self.len() <= ENTRIES_MAX,
@@ -105,7 +114,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Returns the certificate for `key` that lasts longest, among those that have a [`ClientCertificate::pem`].
+    /// Returns the certificate for `key` that expires last, among the certificates that have a [`ClientCertificate::pem`].
     pub fn newest_for(&self, key: &PublicKey) -> Option<&ClientCertificate> {
         let has_key = |pem: &String| PublicKey::of_pem(pem).is_ok_and(|found| found == *key);
         self.certificates
@@ -117,14 +126,14 @@ impl Clients {
     /// Returns the names and expiries of the clients whose last certificate expires soon, or has just expired.
     pub fn expiring(&self, now: i64) -> BTreeMap<String, i64> {
         let mut all: Vec<_> = self.certificates.values().collect();
-        all.sort_by_key(|it| it.expires);
+        all.sort_by_key(|certificate| certificate.expires);
         let mut expiring = BTreeMap::new();
-        for it in all {
-            let period = WARNING_MS_MAX.min(i64::from(it.days) * DAY_MS / 4);
-            if it.expires.abs_diff(now) < period.unsigned_abs() {
-                expiring.insert(it.name.clone(), it.expires)
+        for certificate in all {
+            let period = WARNING_MS_MAX.min(i64::from(certificate.days) * DAY_MS / 4);
+            if certificate.expires.abs_diff(now) < period.unsigned_abs() {
+                expiring.insert(certificate.name.clone(), certificate.expires)
             } else {
-                expiring.remove(&it.name)
+                expiring.remove(&certificate.name)
             };
         }
         expiring

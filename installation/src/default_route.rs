@@ -1,8 +1,8 @@
-//! Finds this machine's IP address without DNS.
+//! Finds this machine's IP address without DNS. It is the default address when an operator passes no `--address`.
 
 use std::net::{IpAddr, UdpSocket};
 
-/// Returns the source address of the default route. Connecting a UDP socket sends nothing.
+/// Returns the source address of the default route. This sends no packet, because connecting a UDP socket only selects a route.
 pub(crate) fn default_address() -> std::io::Result<IpAddr> {
     let source = |any, remote| {
         let socket = UdpSocket::bind(any)?;

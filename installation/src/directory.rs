@@ -1,4 +1,14 @@
-//! A node's directory: its keys, its copy of the record, and the files that follow from the record.
+//! [`Directory`]: a machine's files. They are its keys, its copy of the record, and the files that are derived from the record.
+//!
+//! The *record* is the installation's list of machines. With its own copy, a node can start while all other machines are
+//! down. Whenever a new record arrives, `Directory::store` does the following:
+//!
+//! 1. It writes a *permit* if the record assigns this machine to found an etcd cluster.
+//! 2. It saves the removals and revocations that the new record lacks, so that they stay in force.
+//! 3. It rewrites the derived files: the trusted roots, the keys that links accept, the client CAs and etcd's revocation list.
+//! 4. It writes the record itself. This comes last, so that an interrupted update is repeated.
+//!
+//! A permit must never be granted twice, because a machine that has lost its data would then start an empty home.
 
 mod certificates;
 pub(crate) mod layout;
@@ -37,35 +47,36 @@ use crate::{
 const RECORD: &str = "installation.json";
 pub(crate) const CERTIFICATE: &str = "node.crt";
 
-/// The address that the operator has last given this machine. The record follows it.
+/// The address that the operator has last given this machine. The node asks the hubs to put this address into the record.
 const ADDRESS: &str = "address.json";
 
 /// See [`Missed`].
 const MISSED: &str = "missed.json";
 
-/// The chain of a hub's intermediate CA. It is empty on the hub that has the root key.
+/// The chain of a hub's intermediate CA. The file is empty on the hub that has the root key.
 const ISSUERS: &str = "issuers.crt";
 
 /// The root that etcd trusts, and that verifies etcd.
 pub(crate) const ETCD_ROOT: &str = "etcd-ca.crt";
 
-/// The roots of links, which also check the key of each certificate.
+/// The roots that links trust. Links also check the key of each certificate against [`LINK_MEMBERS`].
 const LINK_ROOTS: &str = "links-ca.crt";
 
 /// The keys that links accept.
 const LINK_MEMBERS: &str = "members";
 
-/// The keys that etcd refuses.
+/// The revocation list with the keys that etcd refuses.
 const ETCD_CRL: &str = "etcd.crl";
 
-/// The secret of the token with which a transient gateway joins again.
+/// The secret of the reusable token with which a gateway joins again after it was dropped from the record.
 pub(crate) const TOKEN: &str = "token.json";
 
 /// Exists once the machine has left, and contains its [`Departure`].
 const REMOVED: &str = "removed";
 
-/// What this machine enforces although its record lacks it: because a recovery from an outdated record has undone it, or
-/// because there was no home to store it.
+/// The removals and revocations that this machine enforces although its record lacks them.
+///
+/// That happens if a recovery from an outdated record has undone them, or if there was no home to store them.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Missed {
     pub(crate) removals: Vec<Removal>,
@@ -74,7 +85,7 @@ pub(crate) struct Missed {
 }
 
 impl Missed {
-    /// Drops what `record` has.
+    /// Drops the entries that `record` already reflects.
     fn retain_for(&mut self, record: &Record) {
         self.removals.retain(|removal| record.has_missed(removal));
         self.tokens
@@ -91,7 +102,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// The configuration file. It is written last, so a directory that has it is complete.
+    /// The configuration file. It is written last, so a directory that has this file is complete.
     pub const CONFIG: &str = "meridian.toml";
     /// The key that identifies the node.
     pub const NODE_KEY: &str = "node.key";
@@ -99,7 +110,7 @@ impl Directory {
     pub const NODE_CERTIFICATE: &str = CERTIFICATE;
     /// The key of a hub's CAs.
     pub const CA_KEY: &str = "ca.key";
-    /// The root certificate that clients trust, followed by the new one during a rotation.
+    /// The root certificate that clients trust, followed by the new root during a rotation.
     pub const ROOT: &str = "ca.crt";
     /// The password of the hubs' etcd user.
     pub const PASSWORD: &str = "password";
@@ -121,8 +132,8 @@ impl Directory {
         }
     }
 
-    /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given the members' directory. The
-    /// node uses the file only for that order.
+    /// Returns where a command puts the database for [`Order::Restore`](crate::Order::Restore), given the directory of the
+    /// etcd members. The node uses the file only for that order.
     pub fn restore_file(etcd_dir: &Path) -> PathBuf {
         etcd_dir.join(Kind::Site.name()).join(OFFERED)
     }
@@ -135,7 +146,7 @@ impl Directory {
         self.disk.exists(&self.path(file)).unwrap_or(false)
     }
 
-    /// Returns this node's access to the arbiter.
+    /// Returns the certificate and the router with which this node connects to the arbiter's members.
     pub(crate) fn access(&self) -> Access {
         Access {
             ca: self.path(ETCD_ROOT),
@@ -168,14 +179,14 @@ impl Directory {
         })
     }
 
-    /// Replaces a file atomically, unless it has these contents.
+    /// Replaces a file atomically, unless the file already has these contents.
     pub fn write(&self, file: &str, contents: impl AsRef<[u8]>) -> Result<()> {
         let path = self.path(file);
         let written = self.disk.update(&path, contents.as_ref());
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Like [`Self::write`], but fails rather than replace another key.
+    /// Like [`Self::write`], but fails if the file exists and contains another key.
     pub(crate) fn write_key(&self, file: &str, key: &[u8]) -> Result<()> {
         let path = self.path(file);
         let loss = match file {
@@ -190,7 +201,7 @@ impl Directory {
         self.write(file, key)
     }
 
-    /// Stores the secret of a token, if this machine needs it to join again.
+    /// Stores the secret of a token, if this machine is a transient gateway, which needs the token to join again.
     pub(crate) fn keep_token(&self, secret: &[u8]) -> Result<()> {
         if self.record()?.1.state.is_transient {
             self.write(TOKEN, serde_json::to_vec(secret)?)
@@ -215,7 +226,7 @@ impl Directory {
         self.write(REMOVED, serde_json::to_vec(departure)?)
     }
 
-    /// Deletes the identity of a transient gateway whose address is not `host`, so that it can join again.
+    /// Deletes the identity of a transient gateway whose address is no longer `host`, so that the gateway can join again.
     pub(crate) fn clear_if_moved(&self, host: &str) -> Result<()> {
         let has_moved = self
             .record()
@@ -226,14 +237,18 @@ impl Directory {
         self.clear_if_surplus()
     }
 
-    /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join
-    /// again. Its site had the data without it. An interrupted call can be repeated.
+    /// If the machine has left because of `site.size`, deletes its identity and its copy of the data, so that it can join again.
+    ///
+    /// No write is lost, because the site's other machines have the data. An interrupted call can be repeated.
     pub(crate) fn clear_if_surplus(&self) -> Result<()> {
         if self.departure() != Some(Departure::Surplus) {
             return Ok(());
         }
-        let lock = self.has(Self::NODE_KEY).then(|| self.try_lock());
-        let lock = lock.transpose()?;
+        let lock = if self.has(Self::NODE_KEY) {
+            Some(self.try_lock()?)
+        } else {
+            None
+        };
         ensure!(
             !matches!(lock, Some(None)),
             "its node has not stopped yet. Try again"
@@ -277,7 +292,7 @@ impl Directory {
         Ok((record, me))
     }
 
-    /// The record as the hubs have it.
+    /// Reads the record as the hubs have sent it, without a local change of this machine's address.
     pub(crate) fn stored_record(&self) -> Result<Record> {
         serde_json::from_str(&self.read(RECORD)?)
             .with_context(|| format!("cannot parse {}", self.path(RECORD).display()))
@@ -291,7 +306,7 @@ impl Directory {
         self.store(&self.stored_record()?)
     }
 
-    /// Changes where other regions reach this machine. Its node may be running, and then announces that by itself.
+    /// Changes the address at which other regions reach this machine. If the node is running, it announces the change by itself.
     pub fn set_site_address(&self, site_address: HostPort) -> Result<()> {
         let (_, mut me) = self.record()?;
         me.site_address = Some(site_address);
@@ -313,7 +328,10 @@ impl Directory {
     fn with_own_address(&self, record: &Record) -> Result<Record> {
         let mut record = record.clone();
         let key = self.key(Self::NODE_KEY)?.public();
-        let me = record.machines.iter_mut().find(|one| one.key == key);
+        let me = record
+            .machines
+            .iter_mut()
+            .find(|machine| machine.key == key);
         if let Some((me, address)) = me.zip(self.address()) {
             *me = address.assign_to(me);
         }
@@ -342,11 +360,11 @@ impl Directory {
         if record.hubs().len() > 1 {
             record
                 .machines
-                .retain(|one| Some(one.id().to_string().as_str()) != suspect);
+                .retain(|machine| Some(machine.id().to_string().as_str()) != suspect);
         }
         let mut hubs = record.hubs_for(&me, &self.missed(&record).removals);
         if matches!(request, HubRequest::Leave) {
-            // Only the machine's own hub can hand its roles over first.
+            // Ask the machine's own hub first, because only that hub can hand its roles over before the machine leaves.
             hubs.sort_by_key(|(_, key)| key.as_ref() != Some(&me.key));
         }
         self.call_hubs(&hubs, request, limit).await
@@ -372,8 +390,9 @@ impl Directory {
             .await
     }
 
-    /// Fetches the record from those hubs in `token` that this machine does not know. No other way leads to them if
-    /// all known hubs have moved or are gone. Returns whether that record was newer.
+    /// Fetches the record from the hubs in `token` that this machine does not know. Returns whether that record was newer.
+    ///
+    /// If all known hubs have moved or are gone, a new token is the only way to find the installation again.
     pub(crate) async fn find_hubs(&self, token: &Token) -> Result<bool> {
         let stored = self.stored_record()?;
         let known = stored.hubs();
@@ -407,14 +426,14 @@ impl Directory {
         Ok(is_newer)
     }
 
-    /// Fails if `token` is still valid, and has other prefixes or hosts than the one with which this machine joined.
+    /// Fails if `token` is still valid, and grants other prefixes or hosts than the token with which this machine joined.
     pub(crate) async fn check_grant(&self, token: &Token) -> Result<()> {
         let (stored, me) = self.record()?;
         let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let record = reply.ok().and_then(|reply| reply.record).unwrap_or(stored);
         let invitation = token.invitation(&record);
         ensure!(
-            invitation.is_none_or(|it| it.grant == me.grant),
+            invitation.is_none_or(|invitation| invitation.grant == me.grant),
             "this machine has joined with another --prefix or --host than the token has. Run `{}`, and join with an empty directory",
             Advice::Leave
         );
@@ -424,7 +443,7 @@ impl Directory {
     /// Creates the root CA and the files of the first machine. The keys must exist.
     pub(crate) fn create(&self, record: Record) -> Result<()> {
         let key = self.key(Self::CA_KEY)?;
-        // An interrupted command may have had other options.
+        // Drop any permit from an interrupted command, which may have had other options.
         self.site_files().drop_permit(0)?;
         self.install(Reply {
             root: key.certify_ca(&key.public())?,
@@ -459,7 +478,8 @@ impl Directory {
         self.store(&record)
     }
 
-    /// Stores `record` after the files that follow from it, so that an interrupted update is repeated.
+    /// Stores the record, and the files that are derived from it. The record is written last, so that an interrupted update
+    /// is repeated.
     pub(crate) fn store(&self, stored: &Record) -> Result<()> {
         let record = &self.with_own_address(stored)?;
         let me = self.own_entry(record)?;
@@ -468,9 +488,10 @@ impl Directory {
         let mut missed = self.missed(record);
         if let Some((old, _)) = &old {
             let before = missed.clone();
-            missed
-                .removals
-                .extend(old.removals().filter(|it| !before.removals.contains(it)));
+            missed.removals.extend(
+                old.removals()
+                    .filter(|removal| !before.removals.contains(removal)),
+            );
             missed.tokens.extend(
                 old.revoked_tokens
                     .iter()
@@ -481,7 +502,8 @@ impl Directory {
             if missed != before {
                 self.store_missed(&missed)?;
             }
-            // A recovery from an outdated record must not undo a revocation.
+            // Keep the former list of clients until it is merged, because a recovery from an outdated record must not undo
+            // a revocation.
             let is_recovery = record.recovery_epoch() > old.recovery_epoch();
             if is_recovery && me.role == Role::Site && old.clients != record.clients {
                 self.keep_unlisted(&old.clients)?;
@@ -489,21 +511,21 @@ impl Directory {
         }
         self.store_roots(record)?;
         self.set_routes(record, me, &missed.removals)?;
-        // A witness needs no link, and must not get the data.
+        // Links accept no witness. A witness needs no link, and must not get the data.
         let members = record
             .machines
             .iter()
-            .filter(|one| one.role != Role::Witness)
-            .filter(|one| one.key == me.key || one.is_trusted(&missed.removals))
-            .map(|one| {
+            .filter(|machine| machine.role != Role::Witness)
+            .filter(|machine| machine.key == me.key || machine.is_trusted(&missed.removals))
+            .map(|machine| {
                 member_line(
-                    &one.id(),
-                    &one.key.subject_public_key_info(),
-                    one.role == Role::Site,
-                    &one.grant.prefixes,
+                    &machine.id(),
+                    &machine.key.subject_public_key_info(),
+                    machine.role == Role::Site,
+                    &machine.grant.prefixes,
                 ) + "\n"
             });
-        // Until the reload, a removed hub could still open a link and sign a topology record.
+        // Reload the files at once. Until the reload, a removed hub could still open a link and sign a topology record.
         self.write_and_reload(LINK_MEMBERS, &members.collect::<String>())?;
         self.write_and_reload("clients-ca.crt", &record.client_ca_file()?)?;
         let removed = record.revoked().map(|old| &old.key);
@@ -516,7 +538,7 @@ impl Directory {
         self.write(RECORD, serde_json::to_vec_pretty(stored)?)
     }
 
-    /// Like [`Self::store`], but keeps nothing of the stored record.
+    /// Like [`Self::store`], but does not carry over the removals and revocations that only the previous record has.
     pub(crate) fn reset(&self, record: &Record) -> Result<()> {
         let missed = self.missed(record);
         self.store(record)?;
@@ -524,7 +546,7 @@ impl Directory {
         self.store(record)
     }
 
-    /// Like [`Self::write`], for a file that the running node must not use in its old form any longer.
+    /// Like [`Self::write`], and makes the running node reload the file at once.
     fn write_and_reload(&self, file: &str, contents: &str) -> Result<()> {
         if self.read(file).ok().as_deref() != Some(contents) {
             self.write(file, contents)?;
@@ -533,7 +555,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns what this node knows of, and `record` lacks.
+    /// Returns the removals and revocations that this node enforces, and that `record` lacks.
     pub(crate) fn missed(&self, record: &Record) -> Missed {
         let text = self.disk.read(&self.path(MISSED)).unwrap_or_default();
         let mut missed: Missed = serde_json::from_slice(&text).unwrap_or_default();
@@ -545,8 +567,9 @@ impl Directory {
         self.write(MISSED, serde_json::to_vec(missed)?)
     }
 
-    /// Lets the members found the clusters that `record` has newly assigned to this machine. A permit is granted only
-    /// once, because a machine that has lost its data must not start an empty home.
+    /// Writes a permit for each etcd cluster that `record` newly assigns this machine to found.
+    ///
+    /// A permit is granted only once, because a machine that has lost its data must not start an empty home.
     fn grant_permits(
         &self,
         record: &Record,
@@ -570,9 +593,10 @@ impl Directory {
                 };
                 founds.then(|| record.generation(kind, &me.region))
             };
-            let before = old
-                .filter(|_| !is_in_init)
-                .and_then(|(old, me)| assigned(old, me));
+            let before = match old {
+                Some((old, me)) if !is_in_init => assigned(old, me),
+                Some(_) | None => None,
+            };
             if let Some(generation) = assigned(record, me).filter(|now| before != Some(*now)) {
                 let origin = match kind {
                     Kind::Site if record.version > 0 => Origin::Snapshot,

@@ -1,4 +1,4 @@
-//! The file operations of this crate.
+//! The file operations of this crate, behind the `Disk` trait, so that tests can use a disk in memory and crash after any change.
 
 use std::{
     fmt::Debug,
@@ -30,7 +30,7 @@ pub(crate) trait Disk: Debug + Send + Sync {
     /// Removes a file or a directory, if it exists. A crash can leave a part of a directory.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Like [`Self::write`], unless the file has these contents.
+    /// Like [`Self::write`], but does nothing if the file already has these contents.
     fn update(&self, path: &Path, contents: &[u8]) -> io::Result<()> {
         match self.read(path) {
             Ok(old) if old == contents => Ok(()),
@@ -91,8 +91,10 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(path.with_file_name("."))?.sync_all()
 }
 
-/// Runs file operations without delaying the runtime's other tasks. The members' thread must not use it, because the
-/// runtime may then replace that thread, and etcd ends with it.
+/// Runs file operations without delaying the runtime's other tasks.
+///
+/// The thread that starts the etcd members must not call this. The runtime may then replace that thread, and the kernel
+/// kills etcd when the thread that has started it ends.
 pub(crate) fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => work(),

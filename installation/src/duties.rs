@@ -1,22 +1,31 @@
-//! The state machine that says what this machine runs (decision 0036).
+//! The [`Driver`], which keeps a machine in the state that the installation's record (its list of machines) calls for
+//! (decision 0036).
 //!
-//! A machine has several *duties*, which must not wait for each other: a download of gigabytes must not keep the
-//! arbiter's member from restarting. Each has a folder. Its `plan` decides, does no I/O and reads no clock. Its `drive`
-//! implements [`Duty`], decides nothing, and repeats:
+//! The work is split into *duties*, such as running an etcd member, repairing the site or renewing the certificate. Duties
+//! run side by side and must not wait for each other: a download of gigabytes must not keep the arbiter's member from
+//! restarting.
+//!
+//! Each duty has a folder with two parts. Its `plan` makes the decisions, does no I/O and reads no clock. Its `drive`
+//! implements [`Duty`], makes no decisions, and repeats these steps:
 //!
 //! 1. It collects the duty's `Facts`.
-//! 2. It passes them to the plan.
-//! 3. It performs the step that it gets, or waits.
-//! 4. It reports an outcome that the next facts will not show.
+//! 2. It passes the facts to the plan.
+//! 3. It performs the step that the plan returns, or waits.
+//! 4. It reports the outcome to the plan, if the next facts will not show that outcome.
 //!
-//! A plan stores nothing on disk. After a crash, the facts alone decide whether an operation continues or starts again.
+//! A plan must never depend on state of its own on disk. After a crash, the facts alone decide whether an operation
+//! continues or starts again.
 //!
-//! Most duties last as long as the node, and also implement [`StandingDuty`]. [`Driver::drive`] retries their failures, and shows them in the status. The
-//! others have a result for which a caller waits: an operator's recovery or removal, and the exchange with one hub.
-//! [`complete`] runs those, and returns their first failure to the caller.
+//! There are two kinds of duties:
+//!
+//! - Most duties last as long as the node, and also implement [`StandingDuty`]. [`Driver::drive`] retries their failures,
+//!   and shows the failures in the status.
+//! - The other duties have a result for which a caller waits: an operator's recovery or removal, and the exchange with one
+//!   hub. [`complete`] runs these duties, and returns their first failure to the caller.
 //!
 //! To add a duty, declare its folder below and spawn it in [`Driver::run`]. A duty owns its state. The [`Driver`] has a
-//! field for a duty only if other duties or the node read a part of that state, and the duty's folder defines its type.
+//! field for a duty only if other duties or the node read a part of that state, and the duty's folder defines the field's
+//! type.
 
 mod arbiter;
 pub(crate) mod exchange;
@@ -97,10 +106,10 @@ use crate::{
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 
-/// Bounds the rate of a step that succeeds without any effect.
+/// The pause after each step. It keeps a step that succeeds without any effect from becoming a busy loop.
 const STEP_DELAY: Duration = Duration::from_millis(10);
 
-/// The part of a node that depends on the other machines.
+/// The part of a node that has to be reconfigured when the list of machines changes.
 #[async_trait]
 pub trait RecordFollower: Send + Sync {
     /// Applies the [`Layout`](crate::Layout) of `record` to the hub and the links.
@@ -111,7 +120,7 @@ pub trait RecordFollower: Send + Sync {
 #[derive(Debug)]
 pub(crate) enum Next<Step, End = Infallible> {
     Do(Step),
-    /// Something is wrong that no step can change now. The text says what, and how an operator can end the wait.
+    /// Something is wrong that no step can change now. The text describes the problem, and how an operator can end the wait.
     Wait(String),
     /// Nothing is to be done until the facts change.
     Idle,
@@ -125,7 +134,8 @@ impl<Step> Next<Step> {
     }
 }
 
-/// One of the things that a machine keeps in order. `End` is the result of a duty that does not last as long as the node.
+/// One task of a machine, as a loop of observing, deciding and acting. `End` is the result of a duty that does not last as
+/// long as the node.
 #[async_trait]
 trait Duty<End = Infallible>: Send {
     type Facts: Send + Sync;
@@ -135,7 +145,7 @@ trait Duty<End = Infallible>: Send {
     const INTERVAL: Duration = Duration::from_secs(5);
     const RETRY_DELAY_MAX: Duration = Self::INTERVAL;
 
-    /// Names the duty in the log. No two duties of a machine have the same one.
+    /// Names the duty in the log and in the map of problems. Each duty of a machine must have a different subject.
     fn subject(&self) -> &'static str;
 
     async fn observe(&mut self) -> Result<Self::Facts>;
@@ -152,19 +162,19 @@ trait Duty<End = Infallible>: Send {
 
 /// A duty that lasts as long as the node. No caller waits for it, so the status has to show its failures.
 trait StandingDuty: Duty {
-    /// Returns the problem to report when a step has failed, or the plan waits, for `reason`.
+    /// Returns the problem to report when a step has failed or the plan waits. `reason` is the error or the plan's explanation.
     fn problem(&self, reason: String) -> Problem;
 }
 
 struct CachedBackup {
-    /// Identifies the record and the settings that it was made from.
+    /// Identifies the record and the settings that the backup was made from.
     version: (i64, Digest),
     text: Arc<str>,
 }
 
-/// Runs a machine's etcd members, repairs its site, and keeps it in step with the record.
+/// Runs a machine's etcd members, repairs its site, and applies each new record to the machine.
 ///
-/// Call [`start`](Self::start) before the node starts, then [`attach`](Self::attach) if it has a hub, then
+/// Call [`start`](Self::start) before the node starts, then [`attach`](Self::attach) if the node has a hub, then
 /// [`run`](Self::run) and [`follow_settings`](Self::follow_settings). Call [`stop`](Self::stop) after the node has stopped.
 pub struct Driver {
     pub(crate) local: Arc<LocalRecord>,
@@ -179,22 +189,28 @@ pub struct Driver {
     orders: Orders,
     repair: Mutex<RepairStatus>,
     settings_server: OnceLock<SettingsServer>,
-    /// By the subject of the duty.
+    /// The current problem of each duty, by the duty's subject.
     problems: Mutex<BTreeMap<&'static str, Problem>>,
     backup: Mutex<Option<CachedBackup>>,
     member_tasks: TaskGroup,
-    /// They end after the members, which need the port until then.
+    /// The tasks of the machine's TCP port. They stop after the etcd members, which need the port until then.
     network_tasks: OnceLock<TaskGroup>,
 }
 
 impl Driver {
-    /// Opens the machine's TCP port at `listen`, and starts its members. Fails if it has one, and etcd is missing.
+    /// Opens the machine's TCP port at `listen`, and starts its etcd members. Fails if the machine has a member but etcd is
+    /// not installed.
     pub async fn start(
         local: Arc<LocalRecord>,
         listen: SocketAddr,
         options: MemberOptions,
     ) -> Result<Arc<Self>> {
-        if local.me.in_site_cluster() || local.get().arbiter().any(|one| one.key == local.me.key) {
+        if local.me.in_site_cluster()
+            || local
+                .get()
+                .arbiter()
+                .any(|machine| machine.key == local.me.key)
+        {
             find_etcd(options.binary.as_deref()).await?;
         }
         let root = TaskGroup::root("machine");
@@ -202,19 +218,22 @@ impl Driver {
             root.child_with_threads(name, 1)
                 .context("cannot start a thread")
         };
-        // The arbiter depends on the port, so neither clients nor a disk may delay it.
+        // The port gets its own thread. The arbiter's traffic passes through the port, so neither clients nor a disk may delay it.
         let port_tasks = thread("port")?;
         port_tasks.watch_threads("connections from other machines");
         let router = local.dir.router()?;
         route::open_port(router, listen, &port_tasks)
             .context("cannot open the TCP port for other machines")?;
-        let proxy =
-            (local.me.role != Role::Gateway).then(|| route::open_proxy(router, &port_tasks));
-        let proxy = proxy
-            .transpose()
-            .context("cannot open a port on loopback")?;
+        // The proxy is for the arbiter's member, which a gateway never runs.
+        let proxy = if local.me.role == Role::Gateway {
+            None
+        } else {
+            let url = route::open_proxy(router, &port_tasks);
+            Some(url.context("cannot open a port on loopback")?)
+        };
         root.spawn_until_stopped("names", local.clone().keep_names_resolved());
-        // One thread that lives as long as the members: the kernel ties them to it. It may block on their disk.
+        // The members get a thread that lives as long as they do, because the kernel kills etcd when the thread that has
+        // started it ends. This thread may block on the members' disk.
         let tasks = thread("etcd")?;
         let etcd = Arc::new(StockEtcd::new(proxy, tasks.clone()));
         let driver = Self::start_with(local, options, Arc::new(LocalDisk), etcd, tasks)?;
@@ -286,7 +305,8 @@ impl Driver {
         blocking(|| self.find_unacknowledged());
     }
 
-    /// Performs all other duties, until this future is dropped or the machine is removed from the installation.
+    /// Runs all duties except those of the members and the settings, until this future is dropped or the machine is removed
+    /// from the installation.
     pub async fn run(
         self: &Arc<Self>,
         node: Box<dyn RecordFollower>,
@@ -330,7 +350,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Lets this machine's hub, if it has one, change the settings and give turns.
+    /// Lets this machine's hub, if it has one, change the shared settings and decide which machine restarts next.
     pub(crate) fn open_editor(&self, node: Arc<dyn LocalNode>) -> Arc<Editor> {
         let editor = Arc::new(Editor::new(self.local.dir.clone(), node));
         let _ = self
@@ -345,7 +365,9 @@ impl Driver {
         recovery::drive::execute(self, order, output).await
     }
 
-    /// Returns why the next machine must not be stopped yet. `node` is the health of everything but the etcd members.
+    /// Returns why this machine is not ready, which means that the next machine of a rolling restart must not be stopped yet.
+    ///
+    /// `node` is the health of everything except the etcd members.
     pub fn not_ready(&self, node: Health) -> Option<String> {
         self.readiness.not_ready(node)
     }
@@ -360,12 +382,12 @@ impl Driver {
         self.member_tasks.failed().await
     }
 
-    /// Returns the driver's threads that are blocked. The thread of the members does not count: it may wait for their disk.
+    /// Reports a thread of the driver that is blocked. The members' thread does not count, because it may wait for their disk.
     pub fn stall(&self) -> Option<meridian_runtime::Stall> {
         self.member_tasks.stall()
     }
 
-    /// Stops the members. Those of a removed machine leave their clusters first.
+    /// Stops the etcd members. On a removed machine, the members leave their clusters first.
     pub async fn stop(&self) {
         self.readiness.begin_stop();
         let departure = self.local.dir.departure();
@@ -397,7 +419,7 @@ impl Driver {
             Advice::LostWrites
         );
         match local.call_any(&HubRequest::Leave, limit).await {
-            // The response to an earlier attempt was lost.
+            // `Removed` also means success: an earlier attempt has removed the machine, and its response was lost.
             Ok(_) | Err(Refusal::Removed) => {
                 blocking(|| local.dir.set_departure(&Departure::Surplus))
             }
@@ -415,8 +437,8 @@ impl Driver {
         &self.local.dir
     }
 
-    /// Returns the installation's [`Backup`](crate::Backup) as text, if this machine is a hub. It is cheap unless that
-    /// has changed.
+    /// Returns the installation's [`Backup`](crate::Backup) as text, if this machine is a hub. The result is cached until
+    /// the record or the settings change.
     pub fn backup(&self) -> Option<Arc<str>> {
         let local = &self.local;
         if local.me.role != Role::Site {
@@ -438,7 +460,7 @@ impl Driver {
                 }
             }
         }
-        cached.as_ref().map(|it| it.text.clone())
+        cached.as_ref().map(|cached| cached.text.clone())
     }
 
     /// Returns the key prefixes of the frontends in all regions, if this machine is a hub.
@@ -474,7 +496,7 @@ impl Driver {
         self.orders.is_taking_over()
     }
 
-    /// What the machine is repairing or waiting for, and the lost writes that nobody has acknowledged.
+    /// Returns what the machine is repairing or waiting for, and the lost writes that no operator has acknowledged.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems: Vec<_> = self.problems.lock().values().cloned().collect();
         problems.extend(self.restore_progress());
@@ -492,22 +514,30 @@ impl Driver {
         problems
     }
 
-    /// On a hub, whether each hub and witness is in contact with it, by `region/name`.
+    /// On a hub, returns whether each hub and witness is in contact with this hub, by `region/name`.
     pub fn contacts(&self) -> BTreeMap<String, bool> {
         if self.hub.get().is_none() {
             return BTreeMap::new();
         }
         self.with_reports(|reports, at| {
-            let machines = at.record.started().filter(|one| one.role != Role::Gateway);
+            let machines = at
+                .record
+                .started()
+                .filter(|machine| machine.role != Role::Gateway);
             machines
-                .map(|one| (one.id().to_string(), reports.is_running(one, at.now)))
+                .map(|machine| {
+                    (
+                        machine.id().to_string(),
+                        reports.is_running(machine, at.now),
+                    )
+                })
                 .collect()
         })
     }
 
     /// On a hub, the witnesses that report that their member does not vote, as `region/name`.
     pub fn unready_witnesses(&self) -> Vec<String> {
-        let unready = self.witnesses(|report| (!report.is_healthy).then_some(()));
+        let unready = self.witnesses(|report| if report.is_healthy { None } else { Some(()) });
         unready.into_keys().collect()
     }
 
@@ -518,9 +548,17 @@ impl Driver {
 
     fn witnesses<T>(&self, read: impl Fn(&MachineReport) -> Option<T>) -> BTreeMap<String, T> {
         self.with_reports(|reports, at| {
-            let witnesses = at.record.started().filter(|one| one.role == Role::Witness);
+            let witnesses = at
+                .record
+                .started()
+                .filter(|machine| machine.role == Role::Witness);
             witnesses
-                .filter_map(|one| Some((one.id().to_string(), read(reports.of(one, at.now)?)?)))
+                .filter_map(|machine| {
+                    Some((
+                        machine.id().to_string(),
+                        read(reports.of(machine, at.now)?)?,
+                    ))
+                })
                 .collect()
         })
     }
@@ -535,15 +573,19 @@ impl Driver {
         self.disk_speed().is_some_and(|speed| speed.is_slow)
     }
 
-    /// On a hub, how far each machine is with the current settings, by `region/name`. It leaves out the gateways of tenants.
+    /// On a hub, returns how far each machine is with the current settings, by `region/name`. Gateways that are restricted
+    /// to key prefixes are left out.
     pub fn rollout(&self) -> BTreeMap<String, RolloutProgress> {
         if self.hub.get().is_none() {
             return BTreeMap::new();
         }
         self.with_reports(|reports, at| {
-            let machines = at.record.started().filter(|one| !is_restricted(one));
+            let machines = at
+                .record
+                .started()
+                .filter(|machine| !is_restricted(machine));
             machines
-                .map(|one| (one.id().to_string(), reports.progress(one, at)))
+                .map(|machine| (machine.id().to_string(), reports.progress(machine, at)))
                 .collect()
         })
     }
@@ -553,12 +595,13 @@ impl Driver {
         self.members.metrics(&self.local.me.region).await
     }
 
-    /// The saved tails and the kept data directories.
+    /// Returns the files with lost writes and the kept data directories that wait for an operator's acknowledgement.
     pub fn unacknowledged(&self) -> Vec<PathBuf> {
         self.repair.lock().unacknowledged.clone()
     }
 
-    /// Takes the saved tails and the kept data directories out of the status. Returns how many there were.
+    /// Acknowledges the files with lost writes and the kept data directories, which takes them out of the status. Returns
+    /// their number.
     pub fn acknowledge(&self) -> Result<usize> {
         blocking(|| {
             let count = self.find_unacknowledged();
@@ -617,7 +660,7 @@ impl Driver {
         tasks.spawn_until_stopped(name, async move { this.drive(&mut duty).await });
     }
 
-    /// Performs the steps of `duty`. A failure is one of the machine's problems until the duty is idle again. Never returns.
+    /// Performs the steps of `duty`. A failure stays among the machine's problems until the duty is idle again. Never returns.
     async fn drive<D: StandingDuty>(&self, duty: &mut D) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, D::RETRY_DELAY_MAX);
         let subject = duty.subject();

@@ -1,8 +1,15 @@
 //! Ends an installation, and leaves one site's cluster as plain etcd (decision 0049).
 //!
-//! `meridian leave --all` runs on a machine of the site that is kept. It brings the home there, pauses automatic failover,
-//! and then requests each [`EndStep`] in turn. Between the last two, it turns the cluster into plain etcd with the functions
-//! of `cluster`. Every step can be repeated, so the command needs no state of its own to resume.
+//! `meridian leave --all` runs on a machine of the site that is kept:
+//!
+//! 1. The command moves the home to that site, and pauses automatic failover.
+//! 2. [`EndStep::RemoveOthers`] removes all other machines and the arbiter from the record (the list of machines).
+//! 3. [`EndStep::StopServing`] marks the record as ended. The site's machines restart, and run only their etcd members.
+//! 4. The command turns the cluster into plain etcd, with the functions in `cluster`.
+//! 5. [`EndStep::Exit`] stops each node for good.
+//!
+//! Only the home may store steps 2 and 3, so that the kept cluster has every acknowledged write. Every step can be
+//! repeated, so the command needs no state of its own to resume.
 
 pub(crate) mod cluster;
 pub(crate) mod plain;
@@ -41,7 +48,8 @@ impl HubMachine {
         if local.me.region != *region || !hub.is_home() {
             return Err(Refusal::Unavailable(not_home()));
         }
-        // The arbiter is dropped with the other sites. One that misses this change would otherwise take over.
+        // Failover must be paused first. The arbiter is dropped together with the other sites, so a standby that misses
+        // this change would otherwise take over.
         let has_standby = local.get().hubs().iter().any(|hub| hub.region != *region);
         if has_standby && !hub.is_paused().await {
             return Err(Refusal::Unavailable(

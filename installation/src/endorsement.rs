@@ -1,7 +1,10 @@
-//! Makes the operator's CA the issuer of an installation's root, so that clients need to trust only that CA.
+//! Makes the operator's own CA certify an installation's root, so that clients need to trust only the operator's CA.
 //!
-//! Machines keep trusting only the installation's root. No other certificate of the operator's CA opens a link or
-//! reaches etcd, and its expiry affects only clients.
+//! The result, the *endorsement*, is a certificate for the root's key and the operator's intermediate CAs. Every machine
+//! appends it to its certificate chain.
+//!
+//! Machines keep trusting only the installation's root. So no other certificate from the operator's CA can open a link or
+//! reach etcd, and the expiry of that CA affects only clients.
 
 use std::path::Path;
 
@@ -29,7 +32,7 @@ use crate::{
     record::DEPTH_MAX,
 };
 
-/// It is part of every handshake, and of the topology record.
+/// The size limit of an endorsement, which is part of every handshake and of the topology record.
 const BYTES_MAX: usize = 10 << 10;
 
 const BIT_STRING: u8 = 0x03;
@@ -55,7 +58,7 @@ pub(crate) fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> 
         *issuers[0].public_key().subject_public_key.data == *key.public_key_raw(),
         "the key is not that of the first certificate. Put the signing CA first, and its issuers after it"
     );
-    // This machine may lack the root's private key, so another one stands in for it.
+    // Test the CA with a temporary root key, because this machine may lack the private key of the real root.
     let stand_in = Key::generate()?;
     let trial = sign(&stand_in.public(), &issuers[0], &key)?;
     verify(&stand_in, host, &[&[trial][..], &chain].concat())?;
@@ -65,13 +68,13 @@ pub(crate) fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> 
 }
 
 /// Whether two results of [`endorse`] differ only in their signature.
-pub(crate) fn has_same_issuer(one: &str, other: &str) -> bool {
+pub(crate) fn has_same_issuer(first: &str, second: &str) -> bool {
     let contents = |chain: &str| {
         let all = CertificateDer::pem_slice_iter(chain.as_bytes());
         all.map(|der| Some(elements(&der.ok()?).ok()?.first()?.to_vec()))
             .collect::<Vec<_>>()
     };
-    contents(one) == contents(other)
+    contents(first) == contents(second)
 }
 
 /// Fails unless every machine can append `endorsement` to its certificate chain.
@@ -112,7 +115,7 @@ fn check_issuer(issuer: &X509Certificate<'_>, below: u32) -> Result<()> {
     Ok(())
 }
 
-/// Verifies a machine's certificate from `ca` as a client would that trusts the last of `chain`.
+/// Issues a machine's certificate with `ca`, and verifies it as a client would that trusts the last certificate of `chain`.
 fn verify(ca: &Key, host: &str, chain: &[CertificateDer<'static>]) -> Result<()> {
     let (anchor, intermediates) = chain.split_last().context("the chain is empty")?;
     let mut roots = RootCertStore::empty();
@@ -157,7 +160,8 @@ fn sign(
     }
     let draft = params.signed_by(root, &Issuer::new(placeholder, key))?;
 
-    // Clients compare names byte by byte, and rcgen cannot write one that repeats an attribute, as in DC=example,DC=org.
+    // Replace the issuer's name in the DER, and sign again. Clients compare names byte by byte, and rcgen cannot write a
+    // name that repeats an attribute, as in DC=example,DC=org.
     let mut parts = elements(draft.der())?;
     let mut fields = elements(parts[0])?;
     // The issuer follows the version, the serial number and the algorithm.

@@ -1,4 +1,7 @@
 //! Managed etcd: the stock etcd members that a node runs as child processes (decision 0021).
+//!
+//! These modules provide the means: the flags (`config`), the process (`process`), the data directory (`files`) and the
+//! calls to a member (`client`). The decisions about when to start, join or replace a member are in `duties/member`.
 
 pub(crate) mod api;
 pub(crate) mod client;

@@ -1,4 +1,5 @@
-//! The entry point of the fuzz target `join`.
+//! The entry point of the fuzz target `join`, which feeds arbitrary bytes to the parsers that a stranger or a joining
+//! machine can reach.
 
 use std::{
     collections::BTreeMap,
@@ -22,8 +23,10 @@ use crate::{
     record::{ClientCa, ENTRY_BYTES_MAX, Machine, MachineState, Record, Role},
 };
 
-/// Reads a token, a signing request and a request to a hub. A machine that asks to join has a valid token, and a hub
-/// must be able to start from each record that admits it.
+/// Parses `input` as a token, as a signing request and as a request to a hub.
+///
+/// If the input is a request to join, the machine is given a valid token. Panics if the machine is then admitted, and a hub
+/// could not start from the resulting record.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let _ = String::from_utf8_lossy(input).parse::<Token>();
@@ -118,7 +121,7 @@ pub(crate) fn check_dialable(address: &HostPort) -> Result<()> {
     check().with_context(|| format!("no node can dial {url}"))
 }
 
-/// Files without directories.
+/// A disk in memory, which has files but no directories.
 #[derive(Debug, Default)]
 struct MemoryDisk(Mutex<BTreeMap<PathBuf, Vec<u8>>>);
 

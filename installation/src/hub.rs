@@ -1,4 +1,8 @@
-//! What the driver needs from the hub that runs on its machine.
+//! The `Hub` trait: the operations of the machine's hub that the duties need.
+//!
+//! A hub is the node that serves a site's etcd cluster. Through this trait, the duties read and write the installation's
+//! record in the home's etcd, compare the site with the home, and prepare new data for a repair. `site.rs` implements the
+//! trait for a running site, and the simulation implements it with a model.
 
 pub(crate) mod site;
 mod start;
@@ -21,7 +25,7 @@ use crate::{
 /// The name of the snapshot that a repair prepares.
 pub(crate) const SNAPSHOT: &str = "snapshot.db";
 
-/// Whether the home can replace this site's data.
+/// Whether another site is the home, so that its data can replace this site's data.
 pub(crate) enum HomeState {
     /// Another site serves as the home.
     Elsewhere,
@@ -45,7 +49,8 @@ pub(crate) trait Hub: Send + Sync {
     /// The newest epoch that the hub has a topology record of, and the region that is or is becoming its home.
     fn newest_home(&self) -> Option<(Epoch, String)>;
 
-    /// Takes a few seconds if etcd or the home does not respond.
+    /// Returns which data the site has, and whether the hub sees a working home. Takes a few seconds if etcd or the home
+    /// does not respond.
     async fn outlook(&self) -> Outlook;
 
     /// Estimates the epoch of this site's data if it ends at `revision`.
@@ -54,7 +59,7 @@ pub(crate) trait Hub: Send + Sync {
     /// Returns an epoch above `highest` that no other site uses.
     fn claimable_epoch(&self, highest: Epoch) -> Epoch;
 
-    /// Makes the hub serve no earlier epoch.
+    /// Makes the hub serve no epoch before `epoch`.
     fn observe_epoch(&self, epoch: Epoch);
 
     /// Makes sure that the arbiter of this `generation` never grants a lease again. Only the home's hub can do that.
@@ -63,22 +68,23 @@ pub(crate) trait Hub: Send + Sync {
     /// Returns the generation of the arbiter, if this hub has found it closed.
     fn closed_arbiter(&self) -> Option<i64>;
 
-    /// Returns a new client with this node's credentials. Sends no request.
+    /// Returns a new client for the bucket, with this node's credentials. Sends no request.
     fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket;
 
-    /// Gives the hub the members of its site's cluster, or `None` while this machine runs none.
+    /// Passes the members of the site's cluster to the hub, or `None` while this machine runs no member.
     fn observe_members(&self, cluster: Option<(&Access, &View)>);
 
-    /// Keeps the writes of clients away from this machine's member until the result is dropped, or for a few seconds.
+    /// Keeps the writes of clients away from this machine's member until the result is dropped, or at most for a few seconds.
     async fn prepare_member_restart(&self) -> DropGuard;
 
-    /// Hands this machine's roles over, so that its removal stalls no write. That lasts until shortly after the result is dropped.
+    /// Hands this machine's roles over to other hubs, so that its removal stalls no write. The roles stay away until
+    /// shortly after the result is dropped.
     async fn prepare_departure(&self) -> DropGuard;
 
-    /// Returns the signed record in the home's etcd, and its mod revision. It has no timeout.
+    /// Returns the signed record in the home's etcd, and its mod revision. The call has no timeout.
     async fn read_record(&self, durability: Durability) -> Result<Option<(Vec<u8>, Revision)>>;
 
-    /// Replaces the signed record if it still has `revision`, and returns whether it had. It has no timeout.
+    /// Replaces the signed record if it still has `revision`, and returns whether it was replaced. The call has no timeout.
     async fn write_record(
         &self,
         value: Vec<u8>,
@@ -98,7 +104,8 @@ pub(crate) trait Hub: Send + Sync {
     /// Asks the other hubs whether an operator has paused repairs.
     async fn is_paused(&self) -> bool;
 
-    /// Saves the revisions that only this site has. Returns `false` if its data directory has to be kept instead.
+    /// Saves the revisions that only this site has. Returns `false` if they cannot be saved, so that the data directory has
+    /// to be kept instead.
     async fn save(&self, lost: LostWrites) -> Result<bool>;
 
     /// Removes the working copy of saved revisions, once the data has been replaced.
@@ -110,9 +117,9 @@ pub(crate) trait Hub: Send + Sync {
     /// Writes the site's own data without `lost` to `dir`: a [`SNAPSHOT`], and a data directory if there is a `member`.
     async fn rewind(&self, lost: LostWrites, dir: &Path, member: Option<&Launch>) -> Result<()>;
 
-    /// Like [`Self::rewind`], with the home's data. It resumes an interrupted download.
+    /// Like [`Self::rewind`], but with the home's data. Resumes an interrupted download.
     async fn download(&self, dir: &Path, member: Option<&Launch>) -> Result<()>;
 
-    /// How the data of an external cluster is replaced, if the operator has said so.
+    /// Returns the operator's command for replacing the data of an external cluster, if one is configured.
     fn repair_command(&self) -> Option<&RepairCommand>;
 }

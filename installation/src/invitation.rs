@@ -1,4 +1,7 @@
-//! What the record stores of a token.
+//! [`Invitation`]: what the installation's record stores of a token with which machines join.
+//!
+//! An invitation has only a hash of the token's secret, so the record can go to every machine. This module also has the
+//! rules for the host names and addresses that a machine's certificate may contain.
 
 use std::{
     fmt,
@@ -11,7 +14,7 @@ use meridian_conf::check_name;
 use meridian_runtime::address::Host;
 use serde::{Deserialize, Serialize};
 
-/// Every machine that joins with a token has a copy of its grant in the record.
+/// The size limit of a grant. It is small, because every machine that joins with a token has a copy of the grant in the record.
 const GRANT_BYTES_MAX: usize = 320;
 
 /// The network `100::/64`, which nobody routes (RFC 6666).
@@ -21,9 +24,9 @@ const DISCARD_PREFIX: u128 = 0x100 << 112;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A hub, a gateway and, unless the site's etcd is external, a member of it.
+    /// A hub and a gateway. Unless the site's etcd is external, the machine also runs a member of that etcd.
     Site,
-    /// A member of the arbiter. It receives no data.
+    /// Only a member of the arbiter, the etcd cluster that makes failover automatic. A witness receives no data.
     Witness,
     /// A gateway.
     Gateway,
@@ -35,21 +38,21 @@ impl fmt::Display for Role {
     }
 }
 
-/// Allows machines to join.
+/// The stored form of a token, which allows machines to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// The SHA-256 hash of the token's ticket, which is the hash of its secret.
     pub(crate) hash: Vec<u8>,
-    /// The region of the machines.
+    /// The region of the machines that may join.
     pub region: String,
-    /// Their role.
+    /// The role of the machines that may join.
     pub role: Role,
-    /// In Unix milliseconds, or [`Self::NEVER`].
+    /// When the token expires, in Unix milliseconds, or [`Self::NEVER`].
     pub expires: i64,
-    /// Whether it admits more than one machine.
+    /// Whether the token admits more than one machine.
     #[serde(default)]
     pub is_reusable: bool,
-    /// What their certificates contain.
+    /// What the certificates of those machines contain.
     #[serde(default)]
     pub grant: Grant,
 }
@@ -59,7 +62,7 @@ pub struct Invitation {
 pub struct Grant {
     /// If there are any, a gateway receives and serves only the keys with these prefixes.
     pub prefixes: Vec<String>,
-    /// Further names under which clients reach the machine, such as that of a load balancer.
+    /// Further names under which clients reach the machine, such as the name of a load balancer.
     pub hosts: Vec<String>,
 }
 
@@ -71,7 +74,7 @@ pub(crate) fn is_valid_host(text: &str) -> bool {
         is_placeholder || ip.to_canonical().is_unspecified()
     };
     let is_usable = |host: Host| *host == *text && !host.ip().is_some_and(is_reserved);
-    // Names under meridian.internal grant rights.
+    // Reject names under meridian.internal, because such names in a certificate grant rights.
     text.parse().is_ok_and(is_usable) && !text.contains("meridian.internal")
 }
 
@@ -97,8 +100,9 @@ pub(crate) fn is_private(host: &str) -> bool {
     }
 }
 
-/// Returns the address that stands for a DNS name in the arbiter's peer URLs. A joining member would look the name up for
-/// 30 s, and it may resolve only in its region.
+/// Returns the IP address that replaces the DNS name `host` in the arbiter's peer URLs, or `None` if `host` needs no replacement.
+///
+/// The name may resolve only in its own region, and a joining member in another region would try to look it up for 30 s.
 pub(crate) fn placeholder(host: &str) -> Option<IpAddr> {
     if host.parse::<IpAddr>().is_ok() || is_localhost(host) {
         return None;

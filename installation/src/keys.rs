@@ -1,7 +1,8 @@
-//! Keys and certificates. All keys are ECDSA P-256.
+//! Creates the keys of an installation, and signs and checks its certificates. All keys are ECDSA P-256.
 //!
-//! The first hub has the root CA, and every other hub an intermediate CA. A CA's subject follows from its public
-//! key, so the root's public key is enough to verify a certificate.
+//! The first hub has the root CA, and every other hub has an intermediate CA. Each hub also has a separate CA for clients.
+//! A CA's subject is derived from its public key, so the root's public key is enough to verify a certificate. That is why a
+//! token needs to contain only that key.
 
 mod pinned;
 pub(crate) mod request;
@@ -109,7 +110,8 @@ impl PublicKey {
 
     /// Returns a trust store with the root CA that has this key.
     pub(crate) fn as_root(&self) -> Result<RootCertStore> {
-        // Only the subject and the key of a trust anchor matter, so anyone can sign it.
+        // Build a certificate for the key with a temporary signer. Only the subject and the key of a trust anchor matter,
+        // so any key can sign it.
         let signer = Key::generate()?;
         let mut roots = RootCertStore::empty();
         roots.add(
@@ -121,7 +123,8 @@ impl PublicKey {
         Ok(roots)
     }
 
-    /// The serial number of all node certificates for this key, so that one entry revokes them all.
+    /// The serial number of all node certificates for this key. They share the number, so that one entry in a revocation
+    /// list revokes them all.
     fn serial(&self) -> SerialNumber {
         SerialNumber::from_slice(&[&[1], &digest(&SHA256, &self.0).as_ref()[..15]].concat())
     }
@@ -185,7 +188,7 @@ impl Key {
         Ok(STANDARD.encode([secret.0, ciphertext].concat()))
     }
 
-    /// Decrypts a key that was sealed for this one.
+    /// Decrypts a key that [`Self::seal_for`] has encrypted for this key.
     pub(crate) fn unseal(&self, sealed: &str) -> Result<Self> {
         let bytes = STANDARD.decode(sealed)?;
         let (secret, ciphertext) = bytes
@@ -203,7 +206,8 @@ impl Key {
         Issuer::new(self.public().ca_params(purpose), &self.0)
     }
 
-    /// Signs the certificate of the CA for nodes that has `key`. With its own key, that is a root certificate.
+    /// Signs the certificate of the CA for nodes that has `key`. If `key` is the signer's own key, the result is a root
+    /// certificate.
     pub fn certify_ca(&self, key: &PublicKey) -> Result<String> {
         Ok(key
             .ca_params("nodes")
@@ -211,14 +215,14 @@ impl Key {
             .pem())
     }
 
-    /// Like [`Self::certify_ca`], for a CA that can certify no further one.
+    /// Like [`Self::certify_ca`], for a CA that cannot certify further CAs.
     pub(crate) fn certify_last_ca(&self, key: &PublicKey) -> Result<String> {
         let mut params = key.ca_params("nodes");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
-    /// Signs a node's certificate. It has no common name, which etcd would take for a user.
+    /// Signs a node's certificate. The certificate has no common name, because etcd would take a common name for a user.
     pub fn certify_node(
         &self,
         key: &PublicKey,
@@ -264,7 +268,7 @@ impl Key {
         Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
-    /// Signs a hub's certificate with which etcd takes the holder of `key` for its user `root`.
+    /// Signs a hub's certificate with which the holder of `key` counts as etcd's user `root`.
     pub(crate) fn certify_etcd_root(&self, key: &PublicKey) -> Result<String> {
         let mut params = params(DnType::CommonName, "root", NODE_DAYS);
         params.subject_alt_names = vec![SanType::DnsName(HUB_NAME.try_into()?)];
@@ -272,7 +276,8 @@ impl Key {
         Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
-    /// Returns the self-signed CA for clients. It is separate, so that no node is a client and no client a node.
+    /// Returns the self-signed CA for clients. It is separate from the CA for nodes, so that no node can act as a client
+    /// and no client as a node.
     pub fn client_ca(&self) -> Result<String> {
         Ok(self
             .public()
@@ -289,7 +294,7 @@ impl Key {
         days: u32,
     ) -> Result<String> {
         let mut params = params(DnType::CommonName, name, days);
-        // One key can have several certificates.
+        // Use a random serial number, because one key can have several client certificates.
         params.serial_number = Some(Self::generate()?.public().serial());
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         Ok(params.signed_by(key, &self.issuer("clients"))?.pem())
@@ -420,7 +425,7 @@ pub(crate) fn check_prefixes(certificate: &str, prefixes: &[String]) -> Result<(
 
 fn params(kind: DnType, name: &str, days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
-    // A fixed start keeps the certificate valid if this machine's clock is ahead, or if another one's is behind.
+    // A fixed start date keeps the certificate valid if this machine's clock is ahead, or if another machine's clock is behind.
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + unix_time() + DAY * days;
     params.distinguished_name = DistinguishedName::new();
@@ -430,7 +435,8 @@ fn params(kind: DnType, name: &str, days: u32) -> CertificateParams {
     params
 }
 
-/// Returns only the certificates in a PEM text. The record goes to all machines, and an operator's file may also contain a key.
+/// Returns only the certificates in a PEM text. An operator's file may also contain a key, which must not get into the
+/// record that all machines receive.
 pub(crate) fn only_certificates(text: &str) -> String {
     const END: &str = "-----END CERTIFICATE-----";
     let blocks = text

@@ -1,7 +1,16 @@
-//! A node's copy of the record, its calls to the hubs, and how a hub changes the record.
+//! [`LocalRecord`]: a node's copy of the *record* (the installation's list of machines), its calls to the hubs, and how a
+//! hub changes the record.
 //!
-//! A hub changes the record with a compare-and-swap in the home's etcd. The value is signed, because clients of
-//! an external cluster may be able to write it. The highest version wins, so restoring etcd does not undo a change.
+//! A hub makes a change in these steps:
+//!
+//! 1. It reads the record from the home's etcd, and adopts that record if it is newer than its own copy.
+//! 2. It applies the change to a copy with a higher version, and signs the result. The signature is needed because the
+//!    clients of an external cluster may be able to write the key.
+//! 3. It writes the result with a compare-and-swap, and starts again if another hub was faster.
+//!
+//! Every node adopts a record only if that record supersedes its own copy, so restoring etcd does not undo a change. A node
+//! must never adopt a record that undoes the removal of a hub. If a recovery brings a removed machine back, the node keeps
+//! refusing that machine: it has a *missed removal*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,10 +50,11 @@ use crate::{
 /// How long a machine waits after a hub has refused it for a reason that is likely to last.
 pub(crate) const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
-/// Longer than an automatic failover.
+/// The timeout of a change of the record. It is longer than an automatic failover.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A hub probes its etcd for 3 s, and then reads the member's file.
+/// The timeout for a hub's outlook (its report of its data and of the home). A hub probes its etcd for 3 s, and then reads
+/// the member's database file.
 pub(crate) const OUTLOOK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A witness that runs asks each hub for the record more often than this.
@@ -53,12 +63,13 @@ const WITNESS_SILENCE: Duration = RESPONSE_TIMEOUT.saturating_add(OUTLOOK_TIMEOU
 /// Returns the time in Unix milliseconds.
 pub(crate) type Clock = Box<dyn Fn() -> i64 + Send + Sync>;
 
-/// How far a change of the record goes.
+/// Whether a change of the record is stored, and whether it waits for a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Commit {
     DryRun,
     Normal,
-    /// For a standby that cannot store the change until it has been made.
+    /// Stores the change without waiting for a standby. This is for a standby that cannot store the change until the change
+    /// has been made.
     WithoutStandby,
 }
 
@@ -74,7 +85,7 @@ pub(crate) enum AdoptError {
 /// The newest record that a node has, and the node's identity.
 pub struct LocalRecord {
     pub(crate) dir: Directory,
-    /// This machine when the node started.
+    /// This machine's entry at the time when the node started.
     pub(crate) me: Machine,
     pub(crate) key: Key,
     root: PublicKey,
@@ -83,7 +94,7 @@ pub struct LocalRecord {
     /// The hubs whose newer record this node has refused, and why.
     refused: parking_lot::Mutex<BTreeMap<PublicKey, InvalidSuccessor>>,
     changing: Mutex<()>,
-    /// See [`Self::propose`]. It ends at that time.
+    /// The record that [`Self::propose`] offers to the other sites, and when that offer ends.
     proposal: parking_lot::Mutex<Option<(Arc<Record>, Instant)>>,
     /// When each witness has last asked this hub for the record.
     witnesses: parking_lot::Mutex<Vec<(PublicKey, Instant)>>,
@@ -133,7 +144,7 @@ impl LocalRecord {
         self.record.borrow().clone()
     }
 
-    /// Returns the machine's layout. Its router follows later records.
+    /// Returns the machine's layout. The layout's router is updated by later records.
     pub fn layout(&self) -> Result<Layout> {
         self.dir.layout(&self.get())
     }
@@ -178,7 +189,7 @@ impl LocalRecord {
         self.network.call(self.caller(), &hub, request).await
     }
 
-    /// Tries all hubs in turn until one decides, or until `limit` has passed.
+    /// Tries all hubs in turn until one of them accepts or rejects the request, or until `limit` has passed.
     pub(crate) async fn call_any(
         &self,
         request: &HubRequest,
@@ -196,7 +207,8 @@ impl LocalRecord {
         let Some(source) = source.map(|ip| ip.to_canonical()) else {
             return false;
         };
-        // The site's address can change while the node runs.
+        // Check both this machine's current entry and its entry at startup, because the site's address can change while
+        // the node runs.
         let record = self.get();
         let mut entries = record.machine(&self.me.key).into_iter().chain([&self.me]);
         if !entries.all(|me| record.source_can_prove(me, host)) {
@@ -224,18 +236,19 @@ impl LocalRecord {
         found.any(|balancer| balancer.to_canonical() == ip.to_canonical())
     }
 
-    /// Returns `None` if the hub does not respond. Of a hub whose record this node refuses, only the epoch counts.
+    /// Returns the outlook of `hub`, or `None` if the hub does not respond. If this node refuses the hub's record, only the
+    /// outlook's epoch is kept.
     pub(crate) async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
         let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::Outlook)).await;
         let outlook = reply.ok()?.ok()?.outlook;
-        let mut outlook = outlook.filter(|it| it.epoch <= epoch_max(self.now()))?;
+        let mut outlook = outlook.filter(|outlook| outlook.epoch <= epoch_max(self.now()))?;
         if self.has_refused(&hub.key) {
             outlook = Outlook {
                 epoch: outlook.epoch,
                 ..Outlook::default()
             };
         } else if hub.state.suspended_in.is_some() {
-            // That may be a removed hub.
+            // The home that a suspended hub sees may be a removed hub.
             outlook.working_home = None;
         }
         Some(outlook)
@@ -246,7 +259,7 @@ impl LocalRecord {
         self.missed.lock().removals.clone()
     }
 
-    /// The same for the ids of revoked tokens.
+    /// The ids of the tokens that this node treats as revoked although the record lists them.
     pub(crate) fn missed_revocations(&self) -> Vec<String> {
         self.missed.lock().tokens.clone()
     }
@@ -257,7 +270,7 @@ impl LocalRecord {
         let update = |record: &mut Arc<Record>| {
             result = self.add_missed_removal(id, record);
         };
-        // Also wakes the tasks that follow that machine.
+        // `send_modify` also wakes the tasks that exchange news with that machine, so that they stop.
         blocking(|| self.record.send_modify(update));
         result
     }
@@ -266,8 +279,8 @@ impl LocalRecord {
         let target = record
             .machines
             .iter()
-            .find(|one| one.id().to_string() == id);
-        let target = target.filter(|one| one.key != self.me.key);
+            .find(|machine| machine.id().to_string() == id);
+        let target = target.filter(|machine| machine.key != self.me.key);
         let target = target.with_context(|| format!("there is no other machine {id}"))?;
         let mut missed = self.dir.missed(record);
         missed.removals.retain(|removal| removal.key != target.key);
@@ -281,16 +294,19 @@ impl LocalRecord {
         self.dir.store(record)
     }
 
-    /// What the machine that has `key` may ask this hub, according to `record`.
+    /// Returns the standing of the machine that has `key` according to `record`, which determines what the machine may ask
+    /// this hub.
     pub(crate) fn standing(&self, key: &PublicKey, record: &Record) -> Standing {
         match Standing::of(key, record, &self.missed_removals()) {
-            // Its own operator may be about to remove the hubs that it waits for.
+            // A suspended hub may still ask itself for anything, because its operator may be about to remove the hubs that
+            // it waits for.
             Standing::Suspended if *key == self.me.key => Standing::Site,
             standing => standing,
         }
     }
 
-    /// Returns the hubs in `record` whose word counts: this one, and those that cannot be speaking for a removed one.
+    /// Returns the hubs in `record` that this node trusts: itself, and the hubs that cannot be passing on what a removed
+    /// hub has sent.
     pub(crate) fn trusted_hubs<'a>(&self, record: &'a Record) -> Vec<&'a Machine> {
         let missed = self.missed_removals();
         let mut hubs = record.hubs();
@@ -314,7 +330,7 @@ impl LocalRecord {
         };
         if before.is_some() != refusal.is_some() {
             tracing::warn!(hub = %hub.id(), refusal, "trust in a hub has changed");
-            // Wakes the tasks that take settings from it.
+            // Wake the tasks that take settings from that hub.
             self.record.send_modify(|_| {});
         }
     }
@@ -333,21 +349,22 @@ impl LocalRecord {
         record.machines.iter().filter_map(describe).collect()
     }
 
-    /// Notes a request from a witness, which serves none itself.
+    /// Records a request from a witness. A witness serves no requests, so its own requests are the only sign that it runs.
     pub(crate) fn observe_witness(&self, key: &PublicKey) {
         let mut seen = self.witnesses.lock();
-        seen.retain(|(other, at)| other != key && at.elapsed() < WITNESS_SILENCE);
+        seen.retain(|(witness, at)| witness != key && at.elapsed() < WITNESS_SILENCE);
         seen.push((key.clone(), Instant::now()));
     }
 
-    /// Whether that witness has recently asked this hub for the record.
+    /// Whether the witness that has `key` has recently asked this hub for the record.
     pub(crate) fn has_seen_witness(&self, key: &PublicKey) -> bool {
         let seen = self.witnesses.lock();
         seen.iter()
-            .any(|(other, at)| other == key && at.elapsed() < WITNESS_SILENCE)
+            .any(|(witness, at)| witness == key && at.elapsed() < WITNESS_SILENCE)
     }
 
-    /// Reports that `removed` follows a recovery which `remover` has missed. Neither accepts the other's record.
+    /// Reports that there may be two homes: `removed` follows a recovery which `remover` has missed. Neither machine
+    /// accepts the other's record.
     pub(crate) fn report_second_home(&self, removed: &Machine, remover: &Machine) {
         let problem = Problem::SecondHome {
             remover: remover.id().to_string(),
@@ -359,10 +376,11 @@ impl LocalRecord {
         *self.second_home.lock() = Some((problem, Instant::now()));
     }
 
-    /// Returns that report for as long as the two machines reach each other.
+    /// Returns the problem from [`Self::report_second_home`], for as long as the two machines keep reaching each other.
     pub(crate) fn second_home_problem(&self) -> Option<Problem> {
         let (problem, at) = self.second_home.lock().clone()?;
-        (at.elapsed() < RETRY_DELAY_MAX * 2).then_some(problem)
+        let is_recent = at.elapsed() < RETRY_DELAY_MAX * 2;
+        is_recent.then_some(problem)
     }
 
     /// Whether the node of a hub or witness runs.
@@ -373,7 +391,7 @@ impl LocalRecord {
         self.last_recovery_of(machine).await.is_some()
     }
 
-    /// Returns `None` if the hub does not respond.
+    /// Asks `hub` for its last recovery. Returns `None` if the hub does not respond.
     pub(crate) async fn last_recovery_of(&self, hub: &Machine) -> Option<LastRecovery> {
         let reply = timeout(OUTLOOK_TIMEOUT, self.call(hub, &HubRequest::LastRecovery)).await;
         reply.ok()?.ok()?.recovery
@@ -393,8 +411,9 @@ impl LocalRecord {
         }
     }
 
-    /// Returns when this hub last had contact with each transient gateway. Only its time as the home's hub counts,
-    /// because it may have been cut off before.
+    /// Returns when this hub last had contact with each transient gateway.
+    ///
+    /// Only the time during which this hub has served the home counts, because the hub may have been cut off before.
     pub(crate) fn gateway_contacts(&self, hub: &dyn Hub) -> BTreeMap<PublicKey, Instant> {
         let record = self.get();
         let is_home = hub.is_home();
@@ -404,21 +423,26 @@ impl LocalRecord {
         let watched = record
             .machines
             .iter()
-            .filter(|one| is_home && one.state.is_transient);
+            .filter(|gateway| is_home && gateway.state.is_transient);
         *seen = watched
-            .map(|one| {
-                let last = seen
-                    .get(&one.key)
-                    .filter(|_| !linked.contains(&one.id().to_string()));
-                (one.key.clone(), last.copied().unwrap_or_else(Instant::now))
+            .map(|gateway| {
+                let last = if linked.contains(&gateway.id().to_string()) {
+                    None
+                } else {
+                    seen.get(&gateway.key)
+                };
+                (
+                    gateway.key.clone(),
+                    last.copied().unwrap_or_else(Instant::now),
+                )
             })
             .collect::<BTreeMap<_, _>>();
         seen.clone()
     }
 
-    /// Stores `record` if it is newer. A record without this node is published, but not stored.
+    /// Stores `record` if it is newer. A record that does not list this node is published to the node's tasks, but is not stored.
     ///
-    /// Refuses one that would undo a removal or use up a counter.
+    /// Refuses a record that would undo a removal, or whose counters are so high that no later change could exceed them.
     pub(crate) fn adopt(&self, record: Record) -> Result<(), AdoptError> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {
@@ -444,13 +468,13 @@ impl LocalRecord {
         Ok(())
     }
 
-    /// Lets the other sites fetch `record` before this machine stores it. Returns when one of them has passed it back, or
-    /// when none responds.
+    /// Lets the other sites fetch `record` before this machine stores it. Returns when one of those sites has passed the
+    /// record back, or after a timeout.
     pub(crate) async fn propose(&self, record: &Record) {
         planted!(StoresARestoreFirst, return);
         let deadline = Instant::now() + OUTLOOK_TIMEOUT;
         *self.proposal.lock() = Some((Arc::new(record.clone()), deadline));
-        // Wakes the hubs that wait for a newer record.
+        // Wake the requests of the hubs that wait for a newer record.
         self.record.send_modify(|_| {});
         let mut records = self.subscribe();
         let _ = timeout_at(deadline, records.wait_for(|own| !record.supersedes(own))).await;
@@ -478,7 +502,8 @@ impl LocalRecord {
         let record = self.get();
         let listed = record.machine(&self.me.key).unwrap_or(&self.me);
         let me = match self.me.role {
-            // The record gets this machine's new address later.
+            // A hub checks its certificate against the address with which it has started, because the record gets a new
+            // address only later.
             Role::Site => &self.me,
             Role::Witness | Role::Gateway => listed,
         };
@@ -510,7 +535,8 @@ impl LocalRecord {
 
     /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.
     ///
-    /// The next change overwrites any other value, so whoever can write the key cannot prevent a change with it.
+    /// Any other value is ignored, and the next change overwrites it. So a client that can write the key cannot block
+    /// changes that way.
     pub(crate) async fn read(&self, hub: &dyn Hub, durability: Durability) -> Result<Revision> {
         let Some((value, revision)) = hub.read_record(durability).await? else {
             return Ok(Revision::ZERO);
@@ -541,7 +567,8 @@ impl LocalRecord {
         );
         match Standing::of(&signed.hub, &self.get(), &self.missed_removals()) {
             Standing::Site | Standing::Suspended => Ok(()),
-            // A hub that this one has missed may have signed it. Overwriting it would undo that change.
+            // The signer may be a new hub whose joining this hub has missed, so check its certificate. Overwriting its
+            // record would undo that change.
             Standing::Stranger => {
                 let root = blocking(|| self.dir.read(ETCD_ROOT))?;
                 check_hub(&signed.chain, &signed.hub, &root).context("no hub has signed it")
@@ -552,7 +579,10 @@ impl LocalRecord {
         }
     }
 
-    /// Applies `change` to the newest record, and returns the result. `change` sees the version that it will get.
+    /// Applies `change` to the newest record, stores the result in the home's etcd, and returns the result.
+    ///
+    /// The record that `change` gets already has its new version. `change` runs again if another hub has changed the record
+    /// meanwhile.
     pub(crate) async fn change(
         &self,
         hub: &dyn Hub,
@@ -613,7 +643,7 @@ impl LocalRecord {
         Ok(serde_json::to_vec(&signed)?)
     }
 
-    /// Replaces the record whatever its version, and forgets the removals that only the old one had.
+    /// Replaces the record whatever its version, and drops the removals that only the old record had.
     pub(crate) fn reset(&self, new: Record) -> Result<()> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {

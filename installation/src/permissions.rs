@@ -1,4 +1,8 @@
-//! Which machine may make which request to a hub. Every other pair is refused.
+//! The table of which machine may make which request to a hub. Every other combination is refused.
+//!
+//! The hub looks up the key that has signed a request in the installation's record, which yields the caller's [`Standing`].
+//! This one table limits what the thief of a gateway or witness can do: only the machines of sites may change tokens,
+//! settings or the certificates of clients.
 
 use meridian_advice::Advice;
 use meridian_revlog::Epoch;
@@ -9,20 +13,20 @@ use crate::{
     record::{Record, Role, removal::Removal},
 };
 
-/// What a hub knows about the key that has signed a request.
+/// What the record says about the key that has signed a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     Stranger,
     Removed,
     Gateway,
     Witness,
-    /// A site's machine that has missed the removal of another one, and may pass on to it whatever it gets.
+    /// A site's machine that has missed the removal of another hub. It may pass whatever it gets on to that removed hub.
     Suspended,
     Site,
 }
 
 impl Standing {
-    /// `missed` has the removals that `record` lacks.
+    /// Looks `key` up. `missed` has the removals that this hub enforces although `record` lacks them.
     pub(crate) fn of(key: &PublicKey, record: &Record, missed: &[Removal]) -> Self {
         let Some(machine) = record.machine(key) else {
             return if record.has_revoked(key) {
@@ -97,7 +101,8 @@ fn callers(request: &HubRequest) -> &'static [Standing] {
         | HubRequest::RetireRoot(_)
         | HubRequest::Lagging(_)
         | HubRequest::Settings(Settings::Switchover(_)) => &[Site],
-        // The server has unwrapped one.
+        // The server unwraps a dry run before it checks the request. So this is a dry run inside a dry run, which no
+        // caller may make.
         HubRequest::DryRun(_) => &[],
     }
 }

@@ -1,7 +1,14 @@
-//! Tokens, and requests to a hub's TCP port: one line of JSON in each direction, over TLS.
+//! The protocol with which machines make requests about the installation to a hub, and the tokens with which machines join.
 //!
-//! The caller signs keying material of the TLS session with its node key. It needs no certificate, so a node whose
-//! certificate has expired can renew it.
+//! 1. The caller connects to the hub's TCP port with TLS. It verifies the hub by the hub's key if it knows that key, and
+//!    otherwise by the installation's root.
+//! 2. The caller signs keying material of the TLS session with its node key. The signature is therefore useless in any
+//!    other session.
+//! 3. The caller sends one line of JSON with its key, the signature and a [`HubRequest`]. The hub responds with one line: a
+//!    [`Reply`] or a [`Refusal`].
+//!
+//! The caller needs no certificate, so a new machine can join, and a node whose certificate has expired can renew it.
+//! `server.rs` is the hub's side.
 
 use std::{fmt, net::IpAddr, str::FromStr, sync::Arc, time::Duration};
 
@@ -47,12 +54,12 @@ const REPLY_BYTES_MAX: u64 = 4 << 20;
 const SECRET_BYTES: usize = 16;
 const TOKEN_HUBS_MAX: usize = 4;
 
-/// Lets machines join. Its text is `ROLE:REGION:BASE64`.
+/// A token that lets machines join. As text, it is `ROLE:REGION:BASE64`.
 #[derive(Clone)]
 pub struct Token {
-    /// The role that it allows.
+    /// The role that the token allows.
     pub role: Role,
-    /// The region that it allows.
+    /// The region that the token allows.
     pub region: String,
     /// The key of the root CA.
     pub root: PublicKey,
@@ -63,10 +70,11 @@ pub struct Token {
 }
 
 impl Token {
-    /// Hubs shorten a longer lifetime to this, unless the token is reusable.
+    /// The longest lifetime of a token that is not reusable. Hubs shorten any longer lifetime.
     pub const LIFETIME_MAX: Duration = Duration::from_millis(INVITATION_MS_MAX.unsigned_abs());
 
-    /// Creates a token on the machine that has the key `inviter`. It is valid for `lifetime` once a hub has stored the invitation.
+    /// Creates a token on the machine that has the key `inviter`. The token is valid for `lifetime`, once a hub has stored
+    /// the invitation.
     pub fn new(
         record: &Record,
         inviter: &PublicKey,
@@ -85,15 +93,16 @@ impl Token {
             is_reusable: false,
             grant: Grant::default(),
         };
-        // Only the inviter is known to run. One hub of each site follows, so that the token survives the loss
-        // of a region.
+        // Choose the hubs to name. The inviter comes first, because only the inviter is known to run. One hub of each site
+        // follows, so that the token survives the loss of a region.
         let mut hubs = record.hubs();
         let mut regions = std::collections::BTreeSet::new();
         hubs.sort_by_cached_key(|hub| (hub.key != *inviter, !regions.insert(hub.region.clone())));
         let mut entries = std::collections::BTreeSet::new();
         hubs.retain(|hub| entries.insert(hub.entry_from(region)));
         hubs.truncate(TOKEN_HUBS_MAX);
-        // The first one that responds certifies the machine, and chains have a limited length.
+        // Put the hubs with short certificate chains first. The first hub that responds certifies the machine, and chains
+        // have a limited length.
         hubs.sort_by_key(|hub| hub.state.depth);
         let hubs = hubs.iter().map(|hub| hub.entry_from(region)).collect();
         Ok((
@@ -108,10 +117,13 @@ impl Token {
         ))
     }
 
-    /// Returns what `record` stores of this token, unless it has been used or revoked.
+    /// Returns what `record` stores of this token, unless the token has been used or revoked.
     pub fn invitation<'a>(&self, record: &'a Record) -> Option<&'a Invitation> {
         let hash = token_hash(&self.secret);
-        record.invitations.iter().find(|it| it.hash == hash)
+        record
+            .invitations
+            .iter()
+            .find(|invitation| invitation.hash == hash)
     }
 }
 
@@ -161,7 +173,9 @@ pub(crate) fn hash(bytes: &[u8]) -> Vec<u8> {
     digest(&SHA256, bytes).as_ref().to_vec()
 }
 
-/// Returns what a caller shows before TLS begins. It proves a token, but neither follows from the record nor admits a machine.
+/// Returns the *ticket* of a token: a hash of its secret, which a caller shows before TLS begins.
+///
+/// The ticket proves that the caller has the token. It cannot be derived from the record, and is not enough to join.
 pub(crate) fn ticket(secret: &[u8]) -> Vec<u8> {
     hash(secret)
 }
@@ -171,24 +185,24 @@ pub(crate) fn token_hash(secret: &[u8]) -> Vec<u8> {
     hash(&ticket(secret))
 }
 
-/// A request to a hub. Each can be repeated. The module `permissions` says who may make it.
+/// A request to a hub. Each request can be repeated. The module `permissions` says who may make which request.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HubRequest {
     /// Adds the caller to the installation.
     Join {
-        /// From the token.
+        /// The secret from the token.
         secret: Vec<u8>,
         /// The caller.
         machine: Machine,
-        /// The client CA of a new hub. Its key is also that of the hub's intermediate CA.
+        /// The client CA of a new hub. The hub's intermediate CA has the same key.
         client_ca: String,
         /// The caller's [`Record::FORMAT`].
         format: u32,
     },
     /// Reports the caller's first start.
     Start,
-    /// Asks for the record, and for the settings that the caller may have. Waits while it has both.
+    /// Asks for the record, and for the settings that the caller may have. The hub delays its reply while the caller has both.
     Sync(SyncRequest),
     /// Asks for a new certificate.
     Renew,
@@ -206,34 +220,34 @@ pub enum HubRequest {
     Remove {
         /// `REGION/NAME`.
         id: String,
-        /// Whether everything that it has issued or known becomes invalid, and nothing delays that.
+        /// Whether everything that the machine has issued or known becomes invalid. Nothing may delay such a removal.
         is_stolen: bool,
-        /// Whether this is meant for the earlier machines with that name, and spares the present one.
+        /// Whether the removal is meant for the earlier machines with that name, and not for the present machine.
         is_former: bool,
     },
-    /// Makes this hub refuse the stolen machine with this name, and remove it when it can. It needs no home.
+    /// Makes this hub refuse the stolen machine with this name, and remove that machine when it can. This works without a home.
     LockOut(String),
-    /// Asks for the settings and the outlook, for a suspended hub that has got the removal.
+    /// Asks for the settings and the outlook. A suspended hub sends this once it has received the removal that it had missed.
     CatchUp,
     /// Ends the caller's suspension.
     Resume,
-    /// Lists client certificates.
+    /// Adds client certificates to the record.
     AddClients(Clients),
     /// Revokes the certificates of the client with this name.
     RevokeClient(String),
     /// Creates a new root.
     RotateRoot,
-    /// Makes the new root, which has this key, the only one.
+    /// Makes the new root, which has this key, the only root.
     RetireRoot(PublicKey),
     /// Asks which machines do not enforce this [`Record::access_version`] yet.
     Lagging(i64),
     /// Asks for the last recovery that the hub knows.
     LastRecovery,
-    /// The hub has removed the caller, but the caller follows a recovery that the hub has missed.
+    /// Reports a conflict: the hub has removed the caller, but the caller follows a recovery that the hub has missed.
     MissedRecovery,
     /// Reports that the caller has a new address.
     Move(Address),
-    /// Asks what the hub sees, and what its machine has.
+    /// Asks whether the hub sees a working home, and which data its machine has.
     Outlook,
     /// Checks a request and changes nothing.
     DryRun(Box<HubRequest>),
@@ -256,7 +270,7 @@ impl HubRequest {
 pub enum EndStep {
     /// Removes all machines outside the caller's site, which must be the home. That site goes on serving.
     RemoveOthers,
-    /// Makes the site's machines restart without their hubs and gateways. A machine refuses it until it has done so.
+    /// Makes the site's machines restart without their hubs and gateways. A machine refuses this step until it has restarted.
     StopServing,
     /// Stops the node of such a machine for good.
     Exit,
@@ -265,21 +279,21 @@ pub enum EndStep {
 /// What the caller of [`HubRequest::Sync`] has.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct SyncRequest {
-    /// The version of its record.
+    /// The version of the caller's record.
     pub(crate) version: Option<i64>,
-    /// The settings that this hub has last sent it.
+    /// The digest of the settings that this hub has last sent to the caller.
     pub(crate) settings: Option<Digest>,
-    /// Its state. The hub counts it as running while this request is open.
+    /// The caller's state. The hub counts the caller as running while this request is open.
     pub(crate) report: Option<MachineReport>,
 }
 
-/// A request about the shared settings. It needs no home.
+/// A request about the shared settings. These requests work without a home.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingsRequest {
-    /// Changes them, and asks for a [`Summary`].
+    /// Changes the settings, and asks for a [`Summary`].
     Edit(Edit),
-    /// Asks for a [`Summary`] of those that the caller may have.
+    /// Asks for a [`Summary`] of the settings that the caller may have.
     Show,
     /// Asks whether the caller may restart now.
     Turn,
@@ -330,7 +344,7 @@ pub struct Reply {
 /// The last recovery that a hub knows.
 #[derive(Serialize, Deserialize)]
 pub struct LastRecovery {
-    /// Zero if there was none.
+    /// The recovery's epoch, or zero if there was no recovery.
     pub(crate) epoch: Epoch,
     pub(crate) author: Option<RecoveryAuthor>,
 }
@@ -348,13 +362,14 @@ impl LastRecovery {
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    /// It may succeed later, or at another hub.
+    /// The request may succeed later, or at another hub.
     #[error("{0}")]
     Unavailable(String),
-    /// Repeating it does not help.
+    /// Repeating the request does not help.
     #[error("{0}")]
     Rejected(String),
-    /// The hub's record lacks the caller, and has a recovery with this epoch. The record may just be outdated.
+    /// The hub's record does not list the caller, which may just mean that the record is outdated. The value is the epoch
+    /// of the record's last recovery.
     #[error("the installation does not list this machine")]
     NotListed(Epoch),
     /// The caller is no longer part of the installation.
@@ -372,7 +387,7 @@ impl Refusal {
     }
 }
 
-/// Returns what the caller signs.
+/// Returns the bytes that the caller signs. They are unique to the TLS session.
 pub(crate) fn challenge<T>(session: &ConnectionCommon<T>) -> Result<Vec<u8>> {
     let material =
         session.export_keying_material([0; 32], b"EXPORTER-meridian-installation", None)?;
@@ -408,7 +423,7 @@ pub(crate) type HubAddress = (String, Option<PublicKey>);
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub(crate) key: &'a Key,
-    /// The hub must have a certificate from this CA, unless its key is known.
+    /// The hub must have a certificate from this CA, unless the hub's key is known.
     pub(crate) root: &'a PublicKey,
 }
 
@@ -422,7 +437,7 @@ pub(crate) trait Network: Send + Sync {
         request: &HubRequest,
     ) -> Result<Reply, Refusal>;
 
-    /// Returns the addresses of a DNS name or an IP address, or none if that fails.
+    /// Resolves a DNS name or an IP address. Returns an empty list if that fails.
     async fn resolve(&self, host: &str) -> Vec<IpAddr>;
 
     /// Whether the host at `address` refuses a connection, which shows that it is up and that no node runs there.
@@ -533,7 +548,8 @@ async fn call(
         .map_err(Refusal::unavailable)?
 }
 
-/// Tries `hubs` in turn until one decides, or until `limit` has passed. It dials each address as it is.
+/// Tries `hubs` in turn until one of them accepts or rejects the request, or until `limit` has passed. Each address is
+/// dialled directly.
 pub async fn call_any(
     key: &Key,
     root: &PublicKey,

@@ -1,4 +1,18 @@
-//! The list of machines, and the rules for changing it. It does no I/O.
+//! The *record*: the installation's list of machines, tokens and CAs, and the rules for changing it. It does no I/O.
+//!
+//! Every machine has a copy of the [`Record`], and derives from it what to run and whom to trust. A hub changes the record
+//! by applying one of the methods here to a copy with a new version, and then stores the copy (see `local.rs`). Records are
+//! ordered by the epoch of their last recovery, and then by their version.
+//!
+//! A machine passes these states:
+//!
+//! 1. `admit` adds it, if it has a valid token, and its name and addresses conflict with no other machine.
+//! 2. `start` records its first start. Only from then on do other machines depend on it. It may now get a *seat*, which is
+//!    the assignment to run a member of the arbiter.
+//! 3. `leave` or `remove` (in `removal.rs`) moves it to the removed machines.
+//!
+//! A joining machine chooses most of its own entry, and its token may be stolen. So no entry may let a machine get a
+//! certificate for another machine's address, or fill the record so that a site's machine can no longer join.
 
 pub(crate) mod access;
 pub(crate) mod bucket;
@@ -43,28 +57,31 @@ const INVITATIONS_MAX: usize = 100;
 const GENERATIONS_MAX: usize = 32;
 const CLIENT_CAS_MAX: usize = 200;
 
-/// The places that gateways with a reusable token leave free, so that a site's machine can always be replaced.
+/// The number of entries that machines with a reusable token (other than sites) must leave free, so that a site's machine
+/// can always be replaced.
 const MACHINES_RESERVED: usize = 100;
 
-/// The gateways of one reusable token, so that its thief leaves room for those of another.
+/// The limit on the gateways of one reusable token, so that the thief of one token leaves room for the gateways of other tokens.
 const GATEWAYS_PER_TOKEN_MAX: usize = 400;
 
-/// The same for witnesses. The operator has to remove each one that a thief has added.
+/// The limit on the witnesses of one reusable token. It is low, because the operator has to remove each witness that a
+/// thief has added.
 const WITNESSES_PER_TOKEN_MAX: usize = 3;
 
-/// All witnesses that one reusable token ever admits. The arbiter refuses a former one only while the record has it.
+/// The limit on all witnesses that one reusable token ever admits. The arbiter refuses a former witness only while the
+/// record still lists that witness as removed.
 const WITNESS_JOINS_MAX: usize = 50;
 
-/// No machine takes more, with its names, its addresses, its key and its grant.
+/// The largest size of one machine's entry, with its names, its addresses, its key and its grant.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1_536;
 
-/// No gateway or witness joins a list of machines with more bytes, so that sites and removals always have room.
+/// No gateway or witness can join once the list of machines has this size, so that there is always room for sites and removals.
 const LIST_BYTES_MAX: usize = 512 << 10;
 
 /// The longest lifetime of a token that is not reusable.
 pub(crate) const INVITATION_MS_MAX: i64 = 86_400_000;
 
-/// TLS libraries accept six intermediate CAs.
+/// The most intermediate CAs in a certificate chain. TLS libraries accept six.
 pub(crate) const DEPTH_MAX: u8 = 6;
 
 pub(crate) const ARBITER_MEMBERS: usize = 3;
@@ -72,20 +89,21 @@ pub(crate) const ARBITER_MEMBERS: usize = 3;
 /// One machine of the installation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Its region.
+    /// The machine's region.
     pub region: String,
-    /// Its name, unique in the region.
+    /// The machine's name, which is unique in the region.
     pub name: String,
-    /// What it runs.
+    /// What the machine runs.
     pub role: Role,
-    /// The DNS name or IP address at which its region reaches it.
+    /// The DNS name or IP address at which the machine's own region reaches it.
     pub host: Host,
-    /// The `HOST:PORT` at which other regions reach it, unless they use `host`. A site's machines can share one.
+    /// The `HOST:PORT` at which other regions reach the machine, if they do not use `host`. A site's machines can share
+    /// this address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site_address: Option<HostPort>,
-    /// The address on which it listens.
+    /// The address on which the machine listens.
     pub listen: IpAddr,
-    /// The first of its six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
+    /// The first of the machine's six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
     pub port: u16,
     /// The port for etcd clients.
     pub client_port: u16,
@@ -93,12 +111,12 @@ pub struct Machine {
     pub is_external: bool,
     /// Identifies the machine.
     pub key: PublicKey,
-    /// What the hubs have decided about it.
+    /// What the hubs have decided about the machine.
     pub state: MachineState,
-    /// From its token.
+    /// The key prefixes and further host names that the machine's token has granted.
     #[serde(default, skip_serializing_if = "Grant::is_empty")]
     pub grant: Grant,
-    /// The [`Invitation::id`] of its token if that is reusable, and otherwise empty.
+    /// The [`Invitation::id`] of the machine's token if that token is reusable, and otherwise empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
 }
@@ -106,37 +124,40 @@ pub struct Machine {
 /// The part of a [`Machine`] that the machine does not choose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineState {
-    /// Whether it has ever run. Until then no other machine depends on it.
+    /// Whether the machine has ever run. Until then, no other machine depends on it.
     pub has_started: bool,
-    /// Whether it creates its site's cluster.
+    /// Whether the machine creates its site's cluster.
     pub founds_site: bool,
-    /// Whether it runs a member of the arbiter.
+    /// Whether the machine runs a member of the arbiter, which is called having a seat.
     pub in_arbiter: bool,
-    /// Whether it creates the arbiter.
+    /// Whether the machine creates the arbiter's cluster.
     pub founds_arbiter: bool,
     /// The number of intermediate CAs in a hub's certificate chain.
     pub depth: u8,
-    /// Whether its seat at the arbiter has moved to another machine.
+    /// Whether the machine's seat at the arbiter has moved to another machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_seat: bool,
-    /// Whether it is a gateway that joined with a reusable token. It is dropped from the record when it is gone, and
-    /// joins again if it returns.
+    /// Whether the machine is a gateway that joined with a reusable token. Such a gateway is dropped from the record when
+    /// it is gone, and joins again if it returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transient: bool,
-    /// Whether such a gateway was dropped or displaced. It is among the removed machines only in case it was stolen.
+    /// Whether this transient gateway was dropped or displaced. Its key is not revoked: it stays among the removed machines
+    /// only in case it turns out to be stolen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dropped: bool,
-    /// Whether `meridian remove` has taken back what a machine keeps when it only leaves.
+    /// Whether `meridian remove` has ended the access that a machine keeps when it only leaves, such as its passwords and CA keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_locked_out: bool,
-    /// Whether it was removed as stolen.
+    /// Whether the machine was removed as stolen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stolen: bool,
-    /// Set for a hub that has missed the removal of another one, to the epoch at that time. It may have followed the removed
-    /// hub, so nobody follows it until it has caught up.
+    /// Set for a hub that has missed the removal of another hub. The value is the epoch at the time of the removal.
+    ///
+    /// A suspended hub may have followed the removed hub, so no machine trusts it until it has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended_in: Option<Epoch>,
-    /// Whether nothing shows that `host` is its own address. Its certificate then has only its token's hosts.
+    /// Whether nothing proves that `host` is the machine's own address. The machine's certificate then has only the hosts
+    /// of its token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_address_unproven: bool,
 }
@@ -147,7 +168,8 @@ pub struct Address {
     pub(crate) host: Host,
     pub(crate) listen: IpAddr,
     pub(crate) site_address: Option<HostPort>,
-    /// Replaces the hosts of its token. A hub signs its own certificate, so this gives it no new right.
+    /// Replaces the hosts that the machine's token has granted. A hub signs its own certificate, so this gives the hub no
+    /// new right.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -177,7 +199,7 @@ impl Address {
 }
 
 impl Machine {
-    /// Returns its region and name.
+    /// Returns the machine's region and name.
     pub fn id(&self) -> NodeName {
         NodeName {
             region: self.region.clone(),
@@ -192,8 +214,10 @@ impl Machine {
 
     /// Returns the `HOST:PORT` that a machine in `region` dials for this hub or witness.
     pub fn entry_from(&self, region: &str) -> String {
-        let shared = self.site_address.as_ref().filter(|_| self.region != region);
-        shared.map_or_else(|| self.address(self.port), HostPort::to_string)
+        match &self.site_address {
+            Some(shared) if self.region != region => shared.to_string(),
+            Some(_) | None => self.address(self.port),
+        }
     }
 
     fn has_site_host(&self, host: &str) -> bool {
@@ -201,7 +225,7 @@ impl Machine {
         shared.is_some_and(|own| canonical_host(own.host()) == canonical_host(host))
     }
 
-    /// The name of its etcd members, without their generation.
+    /// The name of the machine's etcd members, without their generation.
     pub(crate) fn member_name(&self) -> String {
         format!("{}@{}", self.name, self.region)
     }
@@ -223,7 +247,7 @@ impl Machine {
         host.with_port(self.port.saturating_add(offset))
     }
 
-    /// Whether it runs a member of the arbiter, or of the site's cluster in `region`.
+    /// Whether the machine runs a member of the arbiter, or of the site's cluster in `region`.
     pub(crate) fn is_member(&self, kind: Kind, region: &str) -> bool {
         match kind {
             Kind::Site => self.in_site_cluster() && self.region == region,
@@ -231,22 +255,27 @@ impl Machine {
         }
     }
 
-    /// Returns whether it runs a member of its site's cluster.
+    /// Returns whether the machine runs a member of its site's cluster.
     pub fn in_site_cluster(&self) -> bool {
         self.role == Role::Site && !self.is_external
     }
 
     fn shares_ports_with(&self, other: &Self) -> bool {
-        // Only its own region has to reach a gateway, and private addresses repeat between regions.
+        // Gateways of different regions may have the same address. Only its own region has to reach a gateway, and private
+        // addresses repeat between regions.
         let are_apart = self.region != other.region
             && (self.role, other.role) == (Role::Gateway, Role::Gateway);
         let has_same_host = canonical_host(&self.host) == canonical_host(&other.host);
         !are_apart && has_same_host && self.port.abs_diff(other.port) <= 5
     }
 
-    /// The names under which clients accept its certificate.
+    /// The names under which clients accept the machine's certificate.
     pub(crate) fn certified_hosts(&self) -> impl Iterator<Item = &str> {
-        let own = (!self.state.is_address_unproven).then_some(&*self.host);
+        let own = if self.state.is_address_unproven {
+            None
+        } else {
+            Some(&*self.host)
+        };
         let granted = self.grant.hosts.iter().map(String::as_str);
         own.into_iter().chain(granted)
     }
@@ -257,7 +286,7 @@ impl Machine {
             .any(|name| canonical_host(name) == host)
     }
 
-    /// Fails if one of the two is a witness whose certificate the other one's clients would accept.
+    /// Fails if one of the two machines is a witness whose certificate the other machine's clients would accept.
     fn check_names_against(&self, other: &Self) -> Result<()> {
         for (witness, server) in [(self, other), (other, self)] {
             let host = &witness.host;
@@ -277,7 +306,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if the two have one site address, but would not pass connections on to each other.
+    /// Fails if the two machines have the same site address, but are not of one site and so would not pass connections on
+    /// to each other.
     fn check_site_address_against(&self, other: &Self) -> Result<()> {
         let is_sibling =
             self.region == other.region && (self.role, other.role) == (Role::Site, Role::Site);
@@ -326,20 +356,20 @@ impl Machine {
 pub struct ClientCa {
     /// The hub that has its key. `None` for the CA of an adopted cluster.
     pub hub: Option<PublicKey>,
-    /// Its certificates.
+    /// The CA's certificates.
     pub pem: String,
-    /// Whether only the listed ones are valid, because its hub was removed.
+    /// Whether only the CA's listed certificates are valid, because its hub was removed.
     #[serde(default)]
     pub is_closed: bool,
 }
 
 impl ClientCa {
-    /// Whether [`Record::clients`] has its certificates. Those of the operator's CA are unknown.
+    /// Whether [`Record::clients`] lists this CA's certificates. The certificates of the operator's own CA are unknown.
     pub fn is_listed(&self) -> bool {
         self.hub.is_some()
     }
 
-    /// Describes a hub's new CA, or the operator's.
+    /// Creates the entry for a hub's new CA, or for the operator's CA.
     pub fn new(hub: Option<PublicKey>, pem: String) -> Self {
         Self {
             is_closed: false,
@@ -352,15 +382,16 @@ impl ClientCa {
 /// The `meridian init --restore-from` that has created an installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
-    /// Random. It distinguishes the installation from the old one, which has the same root.
+    /// A random number that distinguishes the installation from the old installation, which has the same root.
     pub id: u64,
     /// The restored revision.
     pub revision: i64,
-    /// Identifies the archive's newest object at that time. A later one shows that the old installation is alive.
+    /// Identifies the archive's newest object at the time of the restore. A later object shows that the old installation is
+    /// still running.
     pub archive_end: u64,
 }
 
-/// For each secret that the hubs create, the last [`Record::version`] that has called for a new one, or zero.
+/// For each secret that the hubs create, the last [`Record::version`] that has called for a new secret, or zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotations {
     pub(crate) hub_password: i64,
@@ -368,10 +399,10 @@ pub struct Rotations {
     pub(crate) archive_key: i64,
 }
 
-/// The installation.
+/// The installation's machines, tokens and CAs. Every machine has a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The time of the last change in Unix milliseconds, or more. It increases with every change.
+    /// Increases with every change. It is at least the time of the last change in Unix milliseconds.
     pub version: i64,
     /// The [`Self::FORMAT`] that a machine needs in order to join.
     pub format: u32,
@@ -382,10 +413,10 @@ pub struct Record {
     pub first: String,
     /// The machines, in the order in which they joined.
     pub machines: Vec<Machine>,
-    /// The machines that were removed last.
+    /// The most recently removed machines.
     pub removed: Vec<Machine>,
-    /// The regions with former gateways that [`Self::removed`] no longer has, and whether `meridian remove --stolen` has
-    /// since ended what those had.
+    /// The regions with former gateways that no longer fit into [`Self::removed`]. The value says whether
+    /// `meridian remove --stolen` has since ended the access of those gateways.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub forgotten_gateways: BTreeMap<String, bool>,
     /// The tokens that are reusable or have not been used.
@@ -402,10 +433,12 @@ pub struct Record {
     /// `None` if the installation has started empty, or with an existing cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// Whether the cluster of the machines with a seat has formed, and is the arbiter. Losing members does not reset it,
-    /// because a home without an arbiter renews no lease.
+    /// Whether the cluster of the machines with a seat has formed, and is the arbiter.
+    ///
+    /// Losing members does not reset this field. A home without an arbiter renews no lease, so a standby could replace it.
     pub uses_arbiter_cluster: bool,
-    /// The bucket that is the arbiter instead. Machines then have seats only while their cluster is forming to replace it.
+    /// The bucket that is the arbiter instead of a cluster. Machines then have seats only while their cluster is forming to
+    /// replace the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<ArbiterBucket>,
     /// The bucket that was the arbiter before a recovery, until the home has closed it.
@@ -414,11 +447,11 @@ pub struct Record {
     /// The last `meridian recover`.
     #[serde(default)]
     pub recovery: Option<Recovery>,
-    /// The machine on which it ran.
+    /// The machine on which the last `meridian recover` ran.
     #[serde(default)]
     pub recovered_by: Option<RecoveryAuthor>,
-    /// A random number for each of the last removals of hubs. The removed hub never learns it, so it cannot forge a record
-    /// that seems to know of its removal.
+    /// A random number for each of the last removals of hubs. The removed hub never learns the number, so it cannot forge a
+    /// record that seems to include its own removal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removal_ids: Vec<u64>,
     /// The ids of the tokens that were revoked last.
@@ -427,10 +460,11 @@ pub struct Record {
     /// The last versions that have called for new secrets.
     #[serde(default)]
     pub rotations: Rotations,
-    /// Whether a rotation has begun without a command that has told the operator what to copy.
+    /// Whether a rotation of the root has begun without an operator's command, so that the operator has not been shown what
+    /// to copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rotation_unannounced: bool,
-    /// The last generations of each site whose cluster was replaced, and the newest epoch before each of them.
+    /// For each site whose cluster was replaced: its last generations, each with the newest epoch before that generation began.
     #[serde(default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
     /// The generation of the arbiter's cluster, which every recovery replaces.
@@ -448,7 +482,7 @@ pub struct Record {
     /// See [`Self::restart_version`].
     #[serde(default)]
     pub site_restart: i64,
-    /// The same for the arbiter.
+    /// Like `site_restart`, for the members of the arbiter.
     #[serde(default)]
     pub arbiter_restart: i64,
     /// Whether `meridian leave --all` has ended the installation. Its remaining machines then run only their etcd members.
@@ -460,14 +494,16 @@ impl Record {
     /// The format of this release.
     pub const FORMAT: u32 = 1;
 
-    /// Whether this record replaces `other`. That of a recovery replaces all that the former home has made.
+    /// Whether this record replaces `other`. A record with a later recovery replaces all records that the former home has made.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         let order = |record: &Self| (record.recovery_epoch(), record.version);
         order(self) > order(other)
     }
 
     pub(crate) fn recovery_epoch(&self) -> Epoch {
-        self.recovery.as_ref().map_or(Epoch::ZERO, |it| it.epoch)
+        self.recovery
+            .as_ref()
+            .map_or(Epoch::ZERO, |recovery| recovery.epoch)
     }
 
     /// Returns a copy with the version of a change at `now`.
@@ -497,22 +533,22 @@ impl Record {
         later.next().map(|(_, epoch)| *epoch)
     }
 
-    /// Returns the peer URLs of the machines that must no longer be in that cluster.
+    /// Returns the peer URLs of the machines that must no longer be in the cluster of this `kind` and `region`.
     pub fn former_peers(&self, kind: Kind, region: &str) -> Vec<String> {
-        let is_member = |one: &Machine| one.is_member(kind, region);
-        let url = |one: &Machine| format!("https://{}", one.peer_address(kind));
+        let is_member = |machine: &Machine| machine.is_member(kind, region);
+        let url = |machine: &Machine| format!("https://{}", machine.peer_address(kind));
         let current: Vec<_> = self
             .machines
             .iter()
-            .filter(|one| is_member(one))
+            .filter(|machine| is_member(machine))
             .map(url)
             .collect();
         let unseated = (self.machines.iter().chain(&self.removed))
-            .filter(|one| kind == Kind::Arbiter && one.state.has_lost_seat);
+            .filter(|machine| kind == Kind::Arbiter && machine.state.has_lost_seat);
         let former = self
             .removed
             .iter()
-            .filter(|one| is_member(one))
+            .filter(|machine| is_member(machine))
             .chain(unseated);
         former
             .map(url)
@@ -520,15 +556,18 @@ impl Record {
             .collect()
     }
 
-    /// Returns the machines that can take the seat of `holder` at the arbiter, those of its region first.
+    /// Returns the machines that can take the seat of `holder` at the arbiter, with the machines of the holder's region first.
     pub(crate) fn spares<'a>(
         &'a self,
         holder: &Machine,
     ) -> impl Iterator<Item = &'a Machine> + use<'a> {
         let mut spares = self.hubs();
-        spares.extend(self.started().filter(|one| one.role == Role::Witness));
+        spares.extend(
+            self.started()
+                .filter(|machine| machine.role == Role::Witness),
+        );
         spares.retain(|spare| {
-            let mut seats = self.arbiter().filter(|one| one.region == spare.region);
+            let mut seats = self.arbiter().filter(|seat| seat.region == spare.region);
             seats.all(|seat| seat.key == holder.key) && spare.key != holder.key
         });
         spares.sort_by_key(|spare| spare.region != holder.region);
@@ -552,21 +591,23 @@ impl Record {
 
     /// Gives the machine that has `key` another address.
     pub(crate) fn set_address(&mut self, key: &PublicKey, address: &Address) -> Result<()> {
-        let index = self.machines.iter().position(|one| one.key == *key);
+        let index = self.machines.iter().position(|machine| machine.key == *key);
         let index = index.context("this machine was removed")?;
         let moved = address.assign_to(&self.machines[index]);
         moved.check()?;
         moved.grant.check()?;
-        // The machine would get a certificate for the other one's address.
-        let is_taken = |other: &&Machine| {
-            other.key != *key && other.host == moved.host && self.machines[index].host != moved.host
+        // Refuse an address that another machine has, because this machine would get a certificate for that address.
+        let is_taken = |listed: &&Machine| {
+            listed.key != *key
+                && listed.host == moved.host
+                && self.machines[index].host != moved.host
         };
-        if let Some(other) = self.machines.iter().find(is_taken) {
-            bail!("{} has the address {}", other.id(), moved.host);
+        if let Some(listed) = self.machines.iter().find(is_taken) {
+            bail!("{} has the address {}", listed.id(), moved.host);
         }
-        for other in &self.machines {
-            moved.check_names_against(other)?;
-            moved.check_site_address_against(other)?;
+        for listed in &self.machines {
+            moved.check_names_against(listed)?;
+            moved.check_site_address_against(listed)?;
         }
         self.machines[index] = moved;
         Ok(())
@@ -581,7 +622,7 @@ impl Record {
     ) -> Result<()> {
         self.recovered_by = Some(RecoveryAuthor::sign(key, recovery.epoch)?);
         self.recovery = Some(recovery);
-        // The operator has chosen this machine, whatever it has missed.
+        // End any suspension of this machine. The operator has chosen it, whatever it has missed.
         self.resume(&key.public());
         planted!(RecoversWithTheOldArbiter, return Ok(()));
         self.abandon_bucket();
@@ -636,7 +677,7 @@ impl Record {
             .filter(|machine| machine.state.has_started)
     }
 
-    /// Returns the hubs that have started, those with short certificate chains first.
+    /// Returns the hubs that have started, with the shortest certificate chains first.
     pub fn hubs(&self) -> Vec<&Machine> {
         let mut hubs: Vec<_> = self
             .started()
@@ -646,7 +687,7 @@ impl Record {
         hubs
     }
 
-    /// Returns the addresses and keys of the hubs that `me` sends its requests to, those in its region first.
+    /// Returns the addresses and keys of the hubs that `me` sends its requests to, with the hubs of its own region first.
     pub(crate) fn hubs_for(
         &self,
         me: &Machine,
@@ -663,7 +704,7 @@ impl Record {
     /// Returns the hubs in `region` that have started.
     pub(crate) fn site(&self, region: &str) -> impl Iterator<Item = &Machine> {
         self.started()
-            .filter(move |one| one.role == Role::Site && one.region == region)
+            .filter(move |machine| machine.role == Role::Site && machine.region == region)
     }
 
     pub(crate) fn arbiter(&self) -> impl Iterator<Item = &Machine> {
@@ -692,10 +733,11 @@ impl Record {
         Ok(())
     }
 
-    /// Adds `new`, and uses up its token unless that is reusable. `depth` is that of the admitting hub. Does nothing if
-    /// `new` has joined. The record must be discarded after an error.
+    /// Adds the machine `new`, and uses up its token unless the token is reusable. Does nothing if `new` has already joined.
     ///
-    /// The caller sets [`MachineState::is_address_unproven`] unless the request has come from the address of `new`.
+    /// `hash` identifies the token, and `depth` is the length of the admitting hub's chain. The caller sets
+    /// [`MachineState::is_address_unproven`] unless the request has come from the address of `new`. The record must be
+    /// discarded after an error.
     pub(crate) fn admit(
         &mut self,
         new: &Machine,
@@ -734,7 +776,8 @@ impl Record {
         let token_id = is_reusable.then(|| self.invitations[token].id());
         let is_transient = is_reusable && new.role == Role::Gateway;
         let is_returning = new.role == Role::Gateway && new.state.has_started;
-        // Autoscalers reuse names and addresses. A gateway that returns replaces none, or two would take turns for ever.
+        // A new gateway replaces a transient gateway with the same name or address, because autoscalers reuse both. A
+        // gateway that returns replaces no other gateway, or two gateways would replace each other for ever.
         if is_transient && !is_returning {
             self.drop_gateways(|old| {
                 let has_same_rights =
@@ -755,7 +798,7 @@ impl Record {
             new.site_address = siblings.find_map(|old| old.site_address.clone());
         }
         new.state.is_address_unproven = !self.may_certify_address(&new);
-        // Its clients may use only the token's hosts, such as a load balancer.
+        // A gateway needs no certificate for its own address if its clients can use the token's hosts, such as a load balancer.
         let can_do_without = new.role == Role::Gateway && !new.grant.hosts.is_empty();
         for old in &self.machines {
             let id = old.id();
@@ -816,7 +859,8 @@ impl Record {
             );
             let key = PublicKey::of_pem(client_ca).context("the client CA is not a certificate")?;
             state.depth = DEPTH_MAX.min(depth + 1);
-            // A further CA, or one with another name, would stay valid after the hub's removal.
+            // Accept only the exact CA certificate that Meridian creates. A further CA, or a CA with another name, would
+            // stay valid after the hub's removal.
             ensure!(
                 is_client_ca(client_ca, &key),
                 "Meridian has not created the client CA"
@@ -827,7 +871,8 @@ impl Record {
         if !is_reusable {
             self.invitations.remove(token);
         }
-        // A gateway that returns under another name keeps its trace, because the operator may know only the former name.
+        // A gateway that returns under another name also keeps its entry among the removed machines, because the operator
+        // may know only the former name.
         self.removed
             .retain(|old| old.key != new.key || old.id() != new.id());
         self.machines.push(Machine { state, ..new });
@@ -852,7 +897,11 @@ impl Record {
         if !is_limited {
             return Ok(());
         }
-        let count = |all: &[Machine]| all.iter().filter(|one| one.token == new.token).count();
+        let count = |all: &[Machine]| {
+            all.iter()
+                .filter(|machine| machine.token == new.token)
+                .count()
+        };
         let listed = count(&self.machines);
         let is_witness = new.role == Role::Witness;
         let share = if is_witness {
@@ -887,7 +936,8 @@ impl Record {
         let is_local = is_localhost(host) || host.ip().is_some_and(|ip| ip.is_loopback());
         // Every request through a load balancer may seem to come from there.
         let is_behind_balancer = hub.site_address.is_some();
-        // A proxy that the record lacks can have the names of other services too, whose clients trust the operator's CA.
+        // Under the operator's CA, a source address proves no DNS name. A proxy that the record does not list can also
+        // have the names of other services, whose clients trust that CA.
         let may_be_shared = host.ip().is_none() && !self.endorsement.is_empty();
         is_local || !is_behind_balancer && !may_be_shared
     }
@@ -912,12 +962,13 @@ impl Record {
         let mut holders = self
             .machines
             .iter()
-            // Every request through a load balancer may seem to come from there.
+            // A site's address counts as taken, because every request through a load balancer may seem to come from that address.
             .filter(|old| old.is_certified_for(&new.host) || old.has_site_host(&new.host));
-        // Behind NAT, no request comes from a private address. Only under the operator's CA could a certificate for one
-        // deceive the clients of other services.
+        // A private address needs no proof, because behind NAT no request comes from it. Only under the operator's CA
+        // could a certificate for a private address deceive the clients of other services.
         let is_harmless = is_private(&new.host) && self.endorsement.is_empty();
-        // The host of another token, such as a balancer's address, is taken even before a machine has joined with it.
+        // A host that another token grants, such as a load balancer's address, is taken even before a machine has joined
+        // with that token.
         let is_promised = self.invitations.iter().any(|token| {
             let has_same_rights = (&token.region, token.role, &token.grant.prefixes)
                 == (&new.region, new.role, &new.grant.prefixes);
@@ -928,7 +979,7 @@ impl Record {
 
     /// Drops the selected transient gateways without revoking their keys.
     pub(crate) fn drop_gateways(&mut self, selects: impl Fn(&Machine) -> bool) {
-        let is_dropped = |one: &mut Machine| one.state.is_transient && selects(one);
+        let is_dropped = |machine: &mut Machine| machine.state.is_transient && selects(machine);
         let dropped: Vec<_> = self.machines.extract_if(.., is_dropped).collect();
         planted!(ForgetsADroppedGateway, return);
         for mut old in dropped {
@@ -937,7 +988,7 @@ impl Record {
         }
     }
 
-    /// Notes the first start of a machine.
+    /// Records the first start of a machine. The first machine of a site founds that site's cluster.
     pub(crate) fn start(&mut self, key: &PublicKey) {
         let sites: BTreeSet<_> = self
             .hubs()
@@ -970,15 +1021,18 @@ impl Record {
         regions.len() >= ARBITER_MEMBERS && self.site_count() >= 2
     }
 
-    /// Fills the vacant seats after the machine with `key` has come or gone. Beside a bucket, it founds no cluster.
+    /// Fills the vacant seats after the machine with `key` has joined or left. While a bucket is the arbiter, this founds
+    /// no new cluster.
     fn fill_arbiter(&mut self, key: &PublicKey) {
         if self.bucket.is_none() || self.arbiter().next().is_some() {
             self.assign_seats(key, &[]);
         }
     }
 
-    /// Gives the arbiter's cluster one member in each of three regions. It is founded as soon as it
-    /// [can form](Self::can_form_arbiter_cluster), by `founder` if possible. Machines that are known to be `running` come next.
+    /// Gives the arbiter's cluster one member in each of three regions.
+    ///
+    /// A new cluster is founded as soon as it [can form](Self::can_form_arbiter_cluster), by `founder` if possible. For the
+    /// other seats, machines that are known to be `running` are preferred.
     fn assign_seats(&mut self, founder: &PublicKey, running: &[PublicKey]) {
         let mut regions: BTreeSet<_> = self.arbiter().map(|member| member.region.clone()).collect();
         let is_new = regions.is_empty();
@@ -1113,7 +1167,8 @@ pub(crate) mod tests {
             host: "10.0.0.3".parse().unwrap(),
             ..machine("sa", "a", Role::Gateway)
         };
-        // The address, whether the request has come from it, the token's host, the operator's CA, and the certificate.
+        // Each case has the address, whether the request has come from it, the token's host, the operator's CA, and the
+        // expected name in the certificate.
         for (host, is_proven, granted, endorsement, expected) in [
             ("own.example.org", true, None, "CA", Some("own.example.org")),
             ("login.example.org", false, None, "", None),
@@ -1157,7 +1212,7 @@ pub(crate) mod tests {
 
     #[test]
     fn source_proves_nothing_behind_a_balancer_and_no_name_under_the_operators_ca() -> Result<()> {
-        // The hub's site address, the operator's CA, and whether a public address and a name can be proven.
+        // Each case has the hub's site address, the operator's CA, and whether a public address and a name can be proven.
         for (site_address, endorsement, expected) in [
             (None, "", [true, true]),
             (None, "CA", [true, false]),
@@ -1327,7 +1382,7 @@ pub(crate) mod tests {
             record
                 .machines
                 .iter()
-                .filter(|one| one.state.founds_arbiter)
+                .filter(|machine| machine.state.founds_arbiter)
                 .count(),
             1
         );
@@ -1372,7 +1427,7 @@ pub(crate) mod tests {
         assert_eq!(
             record
                 .removals()
-                .filter(|it| recovered.has_missed(it))
+                .filter(|removal| recovered.has_missed(removal))
                 .collect::<Vec<_>>(),
             [Removal {
                 key: us_a.key.clone(),

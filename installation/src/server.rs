@@ -1,4 +1,13 @@
-//! The hub's side of `protocol`.
+//! Handles the requests about the installation that arrive at a hub's TCP port. `protocol.rs` defines those requests.
+//!
+//! 1. The hub reads the request over TLS, and checks the caller's signature.
+//! 2. It looks the caller's key up in the *record* (the installation's list of machines), and checks the request against
+//!    the table in `permissions.rs`.
+//! 3. It answers from its own state, or changes the record in the home's etcd.
+//!
+//! A machine can be removed while its request is in progress. So the caller is checked again after a request has waited,
+//! and for most changes also against the newest record. A caller without a valid token must never cause a request to etcd
+//! or to DNS.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -34,8 +43,8 @@ use crate::{
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the record to other nodes at the machine's port, and changes it for them. Hubs that join get the password in
-/// `password_file`.
+/// Serves the record to other nodes at the machine's port, and changes the record for them. Hubs that join get the password
+/// in `password_file`.
 ///
 /// Fails unless `driver` has a record and a hub.
 pub fn listen(
@@ -50,10 +59,10 @@ pub fn listen(
     accept_requests(&driver.local, Arc::new(server), tasks)
 }
 
-/// What handles the requests at a machine's port: its hub, or what is left when the installation has ended.
+/// Handles the requests at a machine's port. This is the machine's hub, or a minimal handler once the installation has ended.
 #[async_trait]
 pub(crate) trait Responder: Send + Sync {
-    /// Handles a request that `key` has signed. It has no `source` if another machine has passed it on.
+    /// Handles a request that `key` has signed. `source` is `None` if another machine has passed the connection on.
     async fn respond(
         &self,
         key: &PublicKey,
@@ -72,7 +81,7 @@ pub(crate) fn accept_requests(
     let mut connections = dir.router()?.accept(Service::Installation);
     let tls = tls::server_config(&dir.path(CERTIFICATE), &dir.path(Directory::NODE_KEY), None)?;
     let tls = Arc::new(tls);
-    // Behind a load balancer, machines have the address of strangers.
+    // Machines and strangers have separate limits, because behind a load balancer they have the same source address.
     let [members, strangers] = [(); 2].map(|()| Limiter::new(ClientLimits::default()));
     let requests = tasks.child("installation");
     tasks.spawn_until_stopped("installation requests", async move {
@@ -95,7 +104,7 @@ pub(crate) fn accept_requests(
             let stop = requests.token();
             requests.spawn("request", async move {
                 let serving = incoming.serve(|stream| tls::serve(Some(&tls), stream, handler));
-                // Each address waits for its own turn at the CPU.
+                // Meter the work per source address, so that expensive requests delay only their own sender.
                 stop.run_until_cancelled(account.meter(Box::pin(serving)))
                     .await;
             });
@@ -122,7 +131,8 @@ async fn serve(
         key.has_signed(&challenge(stream.get_ref().1)?, &signature),
         "the signature is wrong"
     );
-    // A hub counts a machine as running for as long as this request is open.
+    // End a `Sync` request as soon as its caller disconnects, because the hub counts the caller as running while the
+    // request is open.
     let ends_with_caller = matches!(request, HubRequest::Sync(_));
     let response = tokio::select! {
         response = server.respond(&key, source, request) => response,
@@ -158,7 +168,8 @@ impl Responder for Server {
         match &request {
             HubRequest::LastRecovery => reply.recovery = Some(LastRecovery::of(&known)),
             HubRequest::MissedRecovery => {
-                // A thief's home is no choice to offer.
+                // Report a second home only if the caller was not stolen. The operator must not be offered a thief's home
+                // as a choice.
                 let mut hubs = known
                     .removed
                     .iter()
@@ -176,7 +187,7 @@ impl Responder for Server {
             _ => {
                 let caller = known.machine(key).ok_or(Refusal::Removed)?;
                 reply = self.respond_to_member(caller, &request, commit).await?;
-                // It may have been removed while it has waited for news.
+                // Check the caller again, because it may have been removed while the request has waited.
                 if matches!(request, HubRequest::Sync(_) | HubRequest::Settings(_)) {
                     self.authorize(key, &request)?;
                 }
@@ -252,7 +263,11 @@ impl Server {
                 is_former,
             } => {
                 let known = local.get();
-                let forgotten = known.region_of_forgotten(id).filter(|_| *is_stolen);
+                let forgotten = if *is_stolen {
+                    known.region_of_forgotten(id)
+                } else {
+                    None
+                };
                 let record = match (known.removals_of(id, *is_former, *is_stolen), forgotten) {
                     (Ok(removals), _) => {
                         removal::remove(&self.machine, caller, removals, commit).await?
@@ -268,7 +283,7 @@ impl Server {
             HubRequest::LockOut(id) => removal::lock_out(&self.machine, id).await?,
             _ => {
                 let change = |record: &mut Record| {
-                    // The home may have a newer record than the one that has allowed the request.
+                    // Check the caller again. The home may have a newer record than the record that has allowed the request.
                     local
                         .standing(&caller.key, record)
                         .check(request, record.recovery_epoch())?;
@@ -298,7 +313,8 @@ impl Server {
             }
             HubRequest::AddClients(new) => record.add_clients(new, local.now())?,
             HubRequest::RevokeClient(name) => {
-                // It may be one that this hub has just issued. A full list must not prevent a revocation.
+                // The name may belong to a certificate that this hub has just issued, so add those certificates first. Do
+                // that only for an unknown name, because a full list must not prevent a revocation.
                 if !record.lists_client(name) {
                     local
                         .dir
@@ -354,9 +370,9 @@ impl Server {
             let add = |record: &mut Record| {
                 record.admit(&new, token, client_ca, local.me.state.depth, local.now())
             };
-            match old.filter(|_| is_new) {
-                Some(old) => record.replace(&old.key, hub.newest_home(), add)?,
-                None => add(record)?,
+            match old {
+                Some(old) if is_new => record.replace(&old.key, hub.newest_home(), add)?,
+                Some(_) | None => add(record)?,
             }
             if is_new && machine.role == Role::Site {
                 local.dir.share_cas(record)?;
@@ -366,7 +382,8 @@ impl Server {
         let mut known = (*local.get()).clone();
         known.revoke_tokens(&local.missed_revocations());
         let old = known.predecessor(machine, token, local.now());
-        // A stranger must not cause requests to etcd or to DNS. A machine with a predecessor has a valid token.
+        // A stranger must not cause requests to etcd or to DNS, so the token is checked against the local record first. A
+        // machine with a predecessor has already passed that check.
         let needed = match old {
             Some(old) => removal::check_replacement(&self.machine, old, &known).await?,
             None => Commit::Normal,
@@ -374,14 +391,15 @@ impl Server {
         let mut planned = known.clone();
         admit(&mut planned, false, old).map_err(Refusal::rejected)?;
         let commit = match (commit, needed) {
-            // Even the read of the record may be waiting for that standby.
+            // End the dry run here. Even reading the record may wait for the standby that this machine replaces.
             (Commit::DryRun, Commit::WithoutStandby) => return Ok(Reply::default()),
             (Commit::DryRun, _) => Commit::DryRun,
             (_, needed) => needed,
         };
         let is_unproven =
             machine.role != Role::Site && !local.proves_address(&machine.host, source).await;
-        // A private address needs no proof, but clients may reach a site at that of its balancer.
+        // A private address normally needs no proof. But it must not be the address of a site's load balancer, at which
+        // clients may reach that site.
         let host = &machine.host;
         let is_granted = planned
             .machine(key)
@@ -414,18 +432,16 @@ impl Server {
             reply.chain = local
                 .dir
                 .certify_ca(&record, &PublicKey::of_pem(client_ca)?)?;
-            let archive_key = local
-                .dir
-                .has(Directory::ARCHIVE_KEY)
-                .then(|| local.dir.read(Directory::ARCHIVE_KEY));
-            reply.archive_key = archive_key.transpose()?;
+            if local.dir.has(Directory::ARCHIVE_KEY) {
+                reply.archive_key = Some(local.dir.read(Directory::ARCHIVE_KEY)?);
+            }
             reply.password = self
                 .password_file
                 .as_ref()
                 .map(std::fs::read_to_string)
                 .transpose()?;
         } else {
-            // Only the record's entry has the token's restrictions.
+            // Certify the record's entry, and not the entry in the request. Only the record's entry has the token's restrictions.
             let admitted = record.machine(&new.key).context("it has not joined")?;
             reply.chain = local.dir.certify(&record, admitted, local.now())?;
         }
@@ -446,12 +462,13 @@ impl Server {
         let HubMachine { local, hub, .. } = &self.machine;
         let moved = address.assign_to(caller);
         moved.check().map_err(Refusal::rejected)?;
-        // If that hub is the home, no other way leads to it.
+        // Fetch the record from the new address first. If the moved hub is the home, this hub cannot reach the home until
+        // it has that record.
         local.fetch_from(&moved).await;
         let known = local.get();
         if known
             .machine(&caller.key)
-            .is_some_and(|one| Address::of(one) == *address)
+            .is_some_and(|listed| Address::of(listed) == *address)
         {
             return Ok((*known).clone());
         }

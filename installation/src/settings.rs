@@ -1,7 +1,13 @@
-//! The settings that all machines share (decision 0037). This module does no I/O.
+//! The settings that all machines of an installation share (decision 0037). This module does no I/O.
 //!
-//! They are not in etcd, so they can be changed while it accepts no writes, and its backups have no secrets. Each hub
-//! has all of them, and copies are merged key by key: the later change wins.
+//! The settings are not stored in etcd. So they can be changed while etcd accepts no writes, and etcd's backups contain no
+//! secrets. Instead:
+//!
+//! 1. Each hub has a copy of all settings. An operator's change goes to one hub, and gives each changed key a new version.
+//! 2. Machines merge the hubs' copies key by key, and the later version wins. An unset key stays as an entry without a value.
+//! 3. A key applies to all regions (`KEY`) or to one region (`REGION/KEY`). The regional value takes precedence.
+//!
+//! A gateway or witness must never receive a setting that it does not use, because some settings are secrets.
 
 pub(crate) mod applied;
 pub(crate) mod arbiter;
@@ -21,8 +27,8 @@ use toml::Value;
 pub(crate) use self::secrets::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS};
 use crate::record::{Machine, Record, Role, removal::FUTURE_MS_MAX};
 
-/// What a gateway that is restricted to prefixes does not receive, besides the protocols' tables. With the keys,
-/// it could pose as the other gateways, and `gateway.acl` has tokens.
+/// The settings that a gateway which is restricted to key prefixes does not receive, besides the protocols' tables. With
+/// the TLS keys it could pose as the other gateways, and `gateway.acl` contains tokens.
 const NOT_OF_TENANTS: [&str; 5] = [
     "gateway.acl",
     "gateway.etcd.tls.cert",
@@ -31,13 +37,13 @@ const NOT_OF_TENANTS: [&str; 5] = [
     "tracing.tls.key",
 ];
 
-/// The tables that other machines than hubs receive.
+/// The tables that gateways receive. The next constant has the tables for witnesses.
 const OF_GATEWAYS: [&str; 7] = [
     "audit", "gateway", "link", "log", "node", "quotas", "tracing",
 ];
 const OF_WITNESSES: [&str; 1] = ["log"];
 
-/// The tables that a running node can change.
+/// The tables that a running node can change without a restart.
 const RELOADED: [&str; 5] = ["arbiter", "local_reads", "quotas", "site", SECRETS];
 
 const BYTES_MAX: usize = 1 << 20;
@@ -46,7 +52,7 @@ const TOMBSTONES_MAX: usize = 2_048;
 /// The settings of one machine, by key. The value of a file is its contents in Base64.
 pub(crate) type Values = BTreeMap<String, Value>;
 
-/// Identifies a set of changes. It reveals no value.
+/// Identifies a set of changes. A digest reveals no value of a setting.
 pub(crate) type Digest = u64;
 
 /// The settings of an installation, by their name: `KEY`, or `REGION/KEY`.
@@ -55,13 +61,14 @@ pub struct SharedSettings(BTreeMap<String, Entry>);
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Entry {
-    /// The time of the change in Unix milliseconds, or more. Zero for an option of `meridian init`.
+    /// At least the time of the change in Unix milliseconds. Zero for an option of `meridian init`, and negative for a secret.
     version: i64,
     /// Orders changes with the same version.
     nonce: u64,
     /// `None` once the key has been unset.
     value: Option<Value>,
-    /// For a new key of the archive: a hash of the operator's own key at that time, which the hubs cannot replace.
+    /// Set for a new key of the archive: a hash of the operator's own archive key at that time. The hubs cannot replace the
+    /// operator's key, so this shows whether the operator has replaced it since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exposed_key: Option<Vec<u8>>,
 }
@@ -69,10 +76,10 @@ struct Entry {
 /// An operator's change. Repeating it has no further effect.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Edit {
-    /// New values by name. That of a file is its contents in Base64.
+    /// New values by name. The value of a file is its contents in Base64.
     pub set: BTreeMap<String, Value>,
-    /// The names of keys or tables to remove, unless `set` has them. `REGION/` stands for all of a region, and an empty
-    /// name for all but the options of `meridian init`.
+    /// The names of the keys or tables to remove, unless `set` has them. `REGION/` stands for all settings of a region. An
+    /// empty name stands for all settings except the options of `meridian init`.
     pub unset: Vec<String>,
 }
 
@@ -112,7 +119,7 @@ fn regions_of(record: &Record) -> BTreeSet<&str> {
     record
         .machines
         .iter()
-        .map(|one| one.region.as_str())
+        .map(|machine| machine.region.as_str())
         .chain(invited)
         .collect()
 }
@@ -228,7 +235,7 @@ impl SharedSettings {
             }
         }
         self.drop_old_passwords();
-        // Only quotas have names without a bound.
+        // Limit the number of unset entries for quotas. Only quotas have an unbounded number of possible names.
         let unset = self.0.iter().filter(|(name, entry)| {
             entry.value.is_none() && is_within(split_name(name).1, "quotas")
         });
@@ -240,8 +247,10 @@ impl SharedSettings {
         }
     }
 
-    /// Makes a change. In a retry, values that stay the same get a new version too, so that a machine on
-    /// which they have failed tries them again.
+    /// Makes an operator's change, and returns the differences.
+    ///
+    /// With `is_retry`, values that stay the same get a new version too, so that a machine on which they have failed tries
+    /// them again.
     pub(crate) fn edit(
         &mut self,
         edit: &Edit,
@@ -318,7 +327,7 @@ impl SharedSettings {
             .collect()
     }
 
-    /// Returns what `machine` may receive. A hub gets everything, because it passes it on.
+    /// Returns the settings that `machine` may receive. A hub gets all settings, because it passes them on.
     pub(crate) fn visible_to(&self, machine: &Machine) -> Self {
         match machine.role {
             Role::Site => self.clone(),
@@ -330,7 +339,7 @@ impl SharedSettings {
         }
     }
 
-    /// Returns what applies on `machine`.
+    /// Returns the values that apply on `machine`.
     pub(crate) fn values_for(&self, machine: &Machine) -> Values {
         let mut used: Vec<_> = self.used_by(machine).collect();
         used.sort_by_key(|(name, _)| split_name(name).0.is_some());
@@ -367,7 +376,7 @@ impl SharedSettings {
         prefixes
     }
 
-    /// Identifies [`Self::values_for`], and each attempt to unset a key that needs a restart.
+    /// Returns a digest that changes with [`Self::values_for`], and with each attempt to unset a key that needs a restart.
     pub(crate) fn digest_for(&self, machine: &Machine) -> Digest {
         digest_of(
             self.used_by(machine)
@@ -387,22 +396,26 @@ impl SharedSettings {
     }
 
     fn used_by(&self, machine: &Machine) -> impl Iterator<Item = (&String, &Entry)> {
-        // Every hub must be able to create the frontends' user, whichever region runs them.
+        // A hub considers the frontends of all regions. Every hub must be able to create the frontends' etcd user,
+        // whichever region runs the frontends.
         let names = self
             .present()
             .filter(|(name, _)| machine.role == Role::Site || uses(machine, name));
         let present: BTreeSet<_> = names.map(|(name, _)| split_name(name)).collect();
-        let needs_login = protocol_tables().iter().map(|it| it.path).any(|table| {
-            let user = format!("{table}.user");
-            let has_user = |region| {
+        let needs_login = protocol_tables()
+            .iter()
+            .map(|table| table.path)
+            .any(|table| {
+                let user = format!("{table}.user");
+                let has_user = |region| {
+                    present
+                        .iter()
+                        .any(|(of, key)| *key == user && (of.is_none() || *of == region))
+                };
                 present
                     .iter()
-                    .any(|(of, key)| *key == user && (of.is_none() || *of == region))
-            };
-            present
-                .iter()
-                .any(|(region, key)| is_within(key, table) && !has_user(*region))
-        });
+                    .any(|(region, key)| is_within(key, table) && !has_user(*region))
+            });
         self.0.iter().filter(move |(name, _)| {
             if is_within(name, FRONTEND_PASSWORD) {
                 needs_login

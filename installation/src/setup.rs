@@ -1,14 +1,15 @@
-//! Sets a machine up: checks it, and fills its directory. This is the logic of `init` and `join` (decision 0022).
+//! The logic of `meridian init` and `meridian join`: checks a machine, and fills its directory (decision 0022).
 //!
-//! A command first asks its [`Setup`] whether an earlier one has finished. If so, it can change only the machine's
-//! address, its token, its issuer and what it knows of the hubs. Otherwise it creates a [`NewMachine`], which either
-//! joins an installation or is part of the [`Founding`] of one.
+//! 1. The command asks its [`Setup`] whether an earlier command has finished. If so, the command can change only the
+//!    machine's address, its token, its issuer and its list of hubs.
+//! 2. Otherwise the command creates a [`NewMachine`], and checks its ports, its disk and its etcd program.
+//! 3. The machine either joins an installation, or is part of the [`Founding`] of a new installation.
 //!
 //! The keys are written first and the configuration file last. An interrupted command therefore continues with the same
-//! identity, and a finished one changes nothing.
+//! identity, and repeating a finished command changes nothing.
 //!
 //! Only the constructors and [`Issuer::endorse`] read the operator's files, and they start no thread. So a command that
-//! runs as root can become the owner of the directory after them, and before it calls an `async` method.
+//! runs as root can switch to the owner of the directory after calling them, and before it calls an `async` method.
 
 mod error;
 mod founding;
@@ -41,7 +42,7 @@ use crate::{
     record::{Machine, Role},
 };
 
-/// How long a command waits for a hub. That includes the start of the first one.
+/// How long a command waits for a hub. That includes the time for the first hub to start.
 pub const HUB_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One command that sets up a machine.
@@ -50,13 +51,13 @@ pub struct Setup {
     pub dir: Directory,
     /// What the operator has chosen.
     pub options: MachineOptions,
-    /// What the command does for the set-up.
+    /// The functions that the calling command provides.
     pub hooks: Hooks,
 }
 
 /// What the operator chooses for a machine.
 pub struct MachineOptions {
-    /// Its name. The default is the host name.
+    /// The machine's name. The default is the host name.
     pub name: Option<String>,
     /// See [`Machine::host`]. The default is the address of the default route.
     pub address: Option<Host>,
@@ -68,7 +69,7 @@ pub struct MachineOptions {
     pub client_port: u16,
     /// The port for status, metrics and commands.
     pub admin_port: u16,
-    /// The etcd program, unless it is the default one.
+    /// The etcd program, unless it is the default program.
     pub etcd: Option<PathBuf>,
     /// Whether to run only the checks.
     pub is_dry_run: bool,
@@ -86,7 +87,7 @@ pub struct MachineOptions {
 pub struct Hooks {
     /// Shows a warning to the operator.
     pub warn: fn(Warning),
-    /// Returns why the node cannot use the disk of the directory, if so.
+    /// Returns why the node cannot use the disk of the directory, or `None` if it can.
     pub check_disk: fn(&Directory) -> Result<Option<String>, Cause>,
 }
 
@@ -94,17 +95,17 @@ pub struct Hooks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It has only run the checks.
+    /// The command has only run the checks.
     DryRun,
-    /// It has set the machine up.
+    /// The command has set the machine up.
     Created,
     /// The machine was set up already.
     Unchanged,
-    /// It has changed the machine's address.
+    /// The command has changed the machine's address.
     Moved,
-    /// It has given the installation another issuer.
+    /// The command has given the installation another issuer.
     Endorsed,
-    /// It has fetched a newer list of hubs.
+    /// The command has fetched a newer list of hubs.
     Updated,
 }
 
@@ -119,7 +120,8 @@ pub enum DirectoryState {
 }
 
 impl MachineOptions {
-    /// Returns `[home]` for the external cluster. `path` maps an option's file and the name of its copy to a path.
+    /// Returns the `[home]` settings for the external cluster. `path` gets each option's file and the name for its copy,
+    /// and returns the path to put into the settings.
     pub fn home_settings<E>(
         &self,
         mut path: impl FnMut(&Path, &'static str) -> Result<PathBuf, E>,
@@ -151,7 +153,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Returns the machine, if an earlier command has set the directory up. Fails unless that had the same options.
+    /// Returns the machine, if an earlier command has set the directory up. Fails unless that command had the same options.
     pub fn finished(&self, role: Role, region: &str) -> Result<Option<Machine>, SetupError> {
         let Some(me) = self.existing()? else {
             return Ok(None);
@@ -174,8 +176,10 @@ impl Setup {
         Ok(Some(me))
     }
 
-    /// Examines the directory of a node that is started with `token`, after deleting an identity that it may replace.
-    /// `typed_path` is the directory as the operator has named it.
+    /// Examines the directory of a node that is started with `token`.
+    ///
+    /// If the machine has left as surplus, or is a transient gateway with a new address, this first deletes its identity so
+    /// that it can join again. `typed_path` is the directory as the operator has named it.
     pub fn prepare_start(
         &self,
         token: &Token,
@@ -194,7 +198,7 @@ impl Setup {
         let Some(me) = self.existing()? else {
             return Ok(DirectoryState::Empty);
         };
-        // Its ports and its etcd may have been chosen by an earlier `init` or `join`.
+        // Compare only the identity. The machine's ports and its etcd may have been chosen by an earlier `init` or `join`.
         if me.role != token.role || me.region != token.region || !self.options.allows_name(&me.name)
         {
             return Err(SetupError::OtherMachine {
@@ -234,7 +238,7 @@ impl Setup {
         Ok(self.change_address(me)?.unwrap_or(outcome))
     }
 
-    /// Handles a `join` on the machine `me`, which is set up. Fails if `token` would have given it other rights.
+    /// Handles a `join` on the machine `me`, which is set up. Fails if `token` would have given the machine other rights.
     pub async fn repeat_join(
         &self,
         me: &mut Machine,
@@ -254,7 +258,7 @@ impl Setup {
             match dir.find_hubs(token).await {
                 Ok(true) => outcome = Outcome::Updated,
                 Ok(false) => {}
-                // An old token may name hubs that are gone.
+                // This is only a warning, because an old token may name hubs that are gone.
                 Err(error) => self.warn(Warning::UnusableHubs(format!("{error:#}"))),
             }
         }
@@ -287,7 +291,8 @@ impl Setup {
             let (_, me) = found.map_err(|error| SetupError::ForeignConfig(config, error.into()))?;
             return Ok(Some(me));
         }
-        // Only an interrupted command leaves these without a configuration, and it writes the key first.
+        // An interrupted command can leave these files without a configuration, but it writes the node's key first. So
+        // without that key, the files belong to something else.
         let names = [
             "etcd",
             "site",
@@ -306,7 +311,7 @@ impl Setup {
         Ok(None)
     }
 
-    /// Gives `me` the addresses in the options. Returns `None` if it has them already.
+    /// Gives `me` the addresses in the options. Returns `None` if the machine already has those addresses.
     fn change_address(&self, me: &mut Machine) -> Result<Option<Outcome>, SetupError> {
         let options = &self.options;
         let host = options.address.clone().unwrap_or_else(|| me.host.clone());
@@ -348,18 +353,20 @@ impl Setup {
     }
 }
 
-/// Behind NAT or a DNS name, a node listens on all addresses.
+/// Returns the address to listen on: `host` if this machine has that address, and otherwise all addresses, as behind NAT or
+/// a DNS name.
 fn listen_address(host: &str) -> IpAddr {
     match host.parse::<IpAddr>() {
         Ok(ip) if UdpSocket::bind((ip, 0)).is_ok() => ip,
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-        // That socket also accepts IPv4.
+        // A socket on all IPv6 addresses also accepts IPv4.
         Err(_) if may_have_ipv6(host) => Ipv6Addr::UNSPECIFIED.into(),
         Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
     }
 }
 
-/// A name that does not resolve yet may get any address.
+/// Whether `name` may resolve to an IPv6 address, and this machine supports IPv6. A name that does not resolve yet may get
+/// any address.
 fn may_have_ipv6(name: &str) -> bool {
     let found = (name, 0).to_socket_addrs();
     let has_only_ipv4 = found.is_ok_and(|mut all| all.all(|address| address.is_ipv4()));

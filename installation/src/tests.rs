@@ -1,7 +1,7 @@
-//! Runs whole installations on virtual time: the real plans, drivers, record, directories and requests.
+//! Simulates whole installations on virtual time, with the real plans, drivers, record, directories and requests.
 //!
-//! The disks, clocks, network and etcd processes are fakes. The hubs are a model that follows the rules for the home,
-//! its lease and its standbys, which is fast enough for thousands of runs.
+//! The disks, clocks, network and etcd processes are fakes. The hubs are a model that follows the rules for the home, its
+//! lease and its standbys. The model is fast enough for thousands of runs.
 //!
 //! - `crashes` ends a machine after each step of each operation.
 //! - `losses` loses or removes every subset of the machines.
@@ -11,10 +11,11 @@
 //! - `access` revokes clients and machines, and rotates the root.
 //! - `requests` sends every request with every kind of key.
 //! - `theft` lets a thief use a machine's keys before and after its removal.
-//! - `real_hubs` has a few runs without that model.
-//! - `planted` proves that these find bugs.
+//! - `real_hubs` has a few runs with real hubs instead of the model.
+//! - `planted` switches deliberate bugs on, to prove that these tests find bugs.
 //!
-//! By default they run a sample. `cargo xtask test-all` runs every case, and `cargo xtask sim installation` adds many seeds.
+//! By default the tests run a sample of their cases. `cargo xtask test-all` runs every case, and
+//! `cargo xtask sim installation` adds many seeds.
 
 mod access;
 mod crashes;

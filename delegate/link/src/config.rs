@@ -1,4 +1,4 @@
-//! Link settings and QUIC transport parameters.
+//! The settings of links (QUIC connections between nodes), and the QUIC transport parameters that every link uses.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -24,9 +24,9 @@ pub struct LinkConfig {
     pub window_bytes: u64,
     /// The congestion controller.
     pub congestion: Congestion,
-    /// Added to the timeouts after which a silent or lagging hub or delegate is replaced.
+    /// Extra time that is added to the timeouts after which a node replaces a silent or lagging hub or delegate.
     pub failure_grace: Duration,
-    /// Finds the other machines, and carries links where UDP does not.
+    /// Finds paths to the other machines, and provides the TCP connections that carry links where UDP is blocked.
     pub router: Arc<Router>,
 }
 
@@ -43,32 +43,35 @@ pub enum Congestion {
 /// The default stream window: 1 Gbit/s × 250 ms.
 pub const WINDOW_BYTES: u64 = 31_250_000;
 
-/// The log and a snapshot can each fill one window with unread data. Two more remain for all other streams.
+/// The receive window of a whole link, in stream windows. The log and a snapshot can each fill one stream window with
+/// unread data, which leaves two for all other streams.
 const WINDOWS_PER_LINK: u64 = 4;
 
 /// Concurrent streams per link. Quinn reserves about 40 bytes for each, 0.3 MiB in total.
 const STREAMS_MAX: u32 = 8_192;
 
-/// Long enough to survive a routing change. Heartbeats detect failures much sooner.
+/// A link closes after this long without a packet, which is enough to survive a routing change. The relay's heartbeats
+/// detect failures much sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Two keepalives can be lost within the idle timeout.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// 1.5 times the longest supported RTT of 220 ms.
+/// The round-trip time that QUIC assumes before its first measurement: 1.5 times a long WAN round trip of 220 ms.
 const INITIAL_RTT: Duration = Duration::from_millis(333);
 
 /// An Ethernet frame minus the IPv6 and UDP headers.
 const MTU_MAX: u16 = 1_452;
 
-/// Datagrams carry heartbeats of about 40 bytes, and only the newest matters.
+/// The size of the datagram buffers. They can be small, because datagrams carry heartbeats of about 40 bytes and only the
+/// newest heartbeat matters.
 const DATAGRAM_BYTES: usize = 4 << 10;
 
 /// Reduces ACKs from 500 to 100 per second at 1,000 revisions per second. Losses are still reported at once.
 const PACKETS_PER_ACK: u32 = 10;
 
-/// The initial congestion window. A node that changes hubs may need a compression group of 350 KB (decision
-/// 0006). That takes five round trips with RFC 9002's window of ten packets, and two with this one.
+/// The initial congestion window. A node that changes hubs may first need about 350 KB of the compressed log (decision
+/// 0006). That transfer takes five round trips with RFC 9002's window of ten packets, and two with this window.
 const INITIAL_WINDOW_BYTES: u64 = 100 * MTU_MAX as u64;
 
 pub(crate) fn transport_config(window_bytes: u64, congestion: Congestion) -> Arc<TransportConfig> {
@@ -83,7 +86,7 @@ pub(crate) fn transport_config(window_bytes: u64, congestion: Congestion) -> Arc
     config
         .stream_receive_window(window)
         .receive_window(VarInt::from_u64(link_bytes).unwrap_or(VarInt::MAX))
-        // Stream windows keep bulk transfers below this, so calls always have buffer space.
+        // The stream windows keep bulk transfers below this limit, so calls always have buffer space.
         .send_window(link_bytes)
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))

@@ -1,4 +1,7 @@
-//! An authenticated QUIC connection.
+//! [`Link`]: an authenticated QUIC connection to another node, on which callers open and accept streams.
+//!
+//! An `Endpoint` creates each link after the handshake. The link's packets travel in a *carrier*, which is a UDP flow or a
+//! TCP connection. The dialling end can replace the carrier while the link stays open (see `dialler.rs`).
 
 use std::{
     fmt,
@@ -48,7 +51,9 @@ struct Inner {
     socket: Arc<Socket>,
     peer: NodeIdentity,
     quotas: Arc<Quotas>,
+    /// An incoming link counts against the peer's quota of links until this reservation is dropped.
     _slot: Option<Reservation>,
+    /// Accepted streams whose first byte, which states their kind, has not arrived yet.
     pending: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>>,
     has_migrated: AtomicBool,
 }
@@ -56,7 +61,7 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         metrics::count(metrics::LINKS_CLOSED);
-        // At the accepting end, the carrier of a closed link may now be that of another one.
+        // Only the dialling end releases the carrier. At the accepting end, the peer may have moved another link to it.
         if self.connection.side().is_client() && self.connection.close_reason().is_some() {
             self.socket.release(self.connection.remote_address());
         }
@@ -74,10 +79,13 @@ impl Link {
         quotas: Arc<Quotas>,
     ) -> Result<Self, QuotaExceeded> {
         let is_incoming = connection.side().is_server();
+        let slot = if is_incoming {
+            Some(quotas.links.reserve_one()?)
+        } else {
+            None
+        };
         let inner = Inner {
-            _slot: is_incoming
-                .then(|| quotas.links.reserve_one())
-                .transpose()?,
+            _slot: slot,
             quotas,
             connection,
             socket,
@@ -100,12 +108,12 @@ impl Link {
         &self.inner.peer.name
     }
 
-    /// What the peer's certificate states.
+    /// The name and the rights that the peer's certificate states.
     pub fn peer_identity(&self) -> &NodeIdentity {
         &self.inner.peer
     }
 
-    /// Whether the peer's certificate has the hub right.
+    /// Whether the peer's certificate permits the peer to act as a hub.
     pub fn peer_is_hub(&self) -> bool {
         self.inner.peer.is_hub
     }
@@ -118,7 +126,7 @@ impl Link {
         }
     }
 
-    /// How the packets travel at present.
+    /// The path that the link's packets currently take.
     pub fn path(&self) -> Path {
         (self.carrier()).map_or(Path::Udp, |carrier| carrier.path.clone())
     }
@@ -131,29 +139,29 @@ impl Link {
         }
     }
 
-    /// Makes an outgoing link look for a new path. It keeps the present one meanwhile.
+    /// Makes an outgoing link search for a new path. The link keeps its current path during the search.
     pub fn reroute(&self) {
         if let Some(carrier) = self.carrier() {
             carrier.failed.cancel();
         }
     }
 
-    /// `None` if the link arrives at the endpoint's UDP port, or has ended.
+    /// Returns the link's carrier, or `None` if the link's packets arrive at the endpoint's own UDP port or the link has ended.
     pub(crate) fn carrier(&self) -> Option<Arc<Carrier>> {
         let alias = self.inner.connection.remote_address();
         self.inner.socket.carrier(alias)
     }
 
-    /// Continues on the path of `other`, which then receives nothing.
-    pub(crate) fn take_carrier_of(&self, other: &Self) {
-        if let Some(carrier) = other.carrier() {
+    /// Moves this link to the carrier of `probe`, a link that was opened to test that path. `probe` receives nothing afterwards.
+    pub(crate) fn take_carrier_of(&self, probe: &Self) {
+        if let Some(carrier) = probe.carrier() {
             let alias = self.inner.connection.remote_address();
             self.inner.socket.switch(alias, carrier);
             self.inner.has_migrated.store(true, Relaxed);
         }
     }
 
-    /// Returns whether it has changed its path since the last call.
+    /// Returns whether the link has changed its path since the last call of this method.
     pub fn take_migration(&self) -> bool {
         self.inner.has_migrated.swap(false, Relaxed)
     }
@@ -303,7 +311,7 @@ mod tests {
     #[tokio::test]
     async fn stream_without_first_byte_does_not_block_later_streams() {
         let pair = LinkPair::new().await;
-        // Opening a later stream implicitly opens this one at the peer.
+        // Opening a later stream implicitly opens the silent stream at the peer.
         let (mut silent, _recv) = pair.link.inner.connection.open_bi().await.unwrap();
         let (mut send, _recv) = pair.link.open(StreamKind::Control).await.unwrap();
         send.chunks(&mut []).await.unwrap();

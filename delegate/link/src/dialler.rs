@@ -1,7 +1,15 @@
-//! Runs the handshakes of outgoing links, and moves a link when its path fails or a better one works.
+//! Establishes outgoing links (QUIC connections to other nodes), and keeps each link on the best path that works.
 //!
-//! Only a complete handshake with the peer shows that a path works. No load balancer or machine in between can fake one.
-//! The state machine in `route/search.rs` decides which handshakes run, and when.
+//! 1. `find_path` runs QUIC handshakes over UDP, direct TCP and detours through other machines. The state machine in
+//!    `route/search.rs` decides which handshakes start, and when. The first complete handshake becomes the link.
+//! 2. `keep_path` then watches the link's carrier, which is the UDP flow or TCP connection that transports its packets. If
+//!    the carrier fails, the task searches for any other path. While the link does not use UDP, the task also searches for
+//!    a better path periodically.
+//! 3. A successful search yields a second link, the probe. The original link takes over the probe's carrier, and the probe
+//!    is closed. The streams of the original link continue.
+//!
+//! A link only ever moves to a path on which a handshake with the same peer has completed. An accepted TCP connection is
+//! not enough, because a load balancer or a machine in between may accept a connection and then deliver nothing.
 
 use std::{
     future::poll_fn,
@@ -44,7 +52,7 @@ pub(crate) struct Dialler {
     pub(crate) tasks: TaskGroup,
 }
 
-/// Releases the alias of a handshake that fails or is cancelled.
+/// Releases the socket's alias (the address by which QUIC refers to a carrier) if a handshake fails or is cancelled.
 struct PendingAlias<'a>(&'a Socket, Option<SocketAddr>);
 
 impl Drop for PendingAlias<'_> {
@@ -85,14 +93,14 @@ impl Dialler {
             }
             let found = tokio::select! {
                 found = self.find_path(&address, service, current) => found,
-                // Any path will do now.
+                // The current path has just failed. Start a search for any path instead of a better path.
                 () = failed.cancelled(), if !has_failed => continue,
             };
             if let Ok(Some(probe)) = found {
                 if let Some(link) = open().filter(|link| link.peer() == probe.peer()) {
                     tracing::info!(node = %link.peer(), from = ?path, to = ?probe.path(), "link changed its path");
                     link.take_carrier_of(&probe);
-                    // The peer follows when the first packet arrives.
+                    // The peer switches to the new carrier when the first packet arrives on it, so send a packet now.
                     link.send_datagram(Bytes::new());
                 }
                 probe.close("this was a test of the path");
@@ -168,7 +176,8 @@ impl Dialler {
         self.over_any_flow(remotes, service, deadline).await
     }
 
-    /// Returns the first link that is established. If all fail, a failed handshake is reported rather than a timeout.
+    /// Dials `remotes` over UDP, and returns the first link that is established. If all attempts fail, the error of a
+    /// failed handshake takes precedence over a timeout.
     pub(crate) async fn over_any_flow(
         &self,
         remotes: Vec<SocketAddr>,
@@ -189,7 +198,8 @@ impl Dialler {
         link.ok().flatten().ok_or(error)
     }
 
-    /// Each attempt has a new source port, because a NAT or one of several routes may drop an old flow for ever.
+    /// Opens a UDP flow to `remote`, and returns its alias. Each flow has a new source port, because a NAT or one of
+    /// several routes may drop the packets of an old flow permanently.
     async fn open_flow(&self, remote: SocketAddr) -> io::Result<SocketAddr> {
         let any: IpAddr = match remote {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -199,7 +209,7 @@ impl Dialler {
             let _threads = self.tasks.enter();
             net::bind_udp((any, 0).into())?
         };
-        // Until Tokio has polled a new socket, it would refuse the first packet.
+        // Wait until the socket is writable. Tokio refuses to send on a socket that it has not polled yet.
         let mut poller = flow.clone().create_io_poller();
         poll_fn(|context| poller.as_mut().poll_writable(context)).await?;
         Ok(self.socket.add_udp(flow, remote))
@@ -214,7 +224,7 @@ impl Dialler {
         let (alias, carrying) =
             (self.socket).add_tcp(stream, (path, remote), None, self.tasks.token());
         self.tasks.spawn("carrier", carrying);
-        // QUIC would repeat its packets until the deadline.
+        // Stop as soon as the TCP connection ends. Otherwise QUIC would retransmit its packets until the deadline.
         let failed = self
             .socket
             .carrier(alias)
@@ -232,6 +242,7 @@ impl Dialler {
 
     async fn handshake(&self, alias: SocketAddr, service: Service) -> Result<Link, LinkError> {
         let mut pending = PendingAlias(&self.socket, Some(alias));
+        // Only a hub's certificate is valid for `HUB_NAME`, so TLS itself checks that the peer may act as a hub.
         let server_name = if service == Service::Hub {
             HUB_NAME
         } else {
@@ -247,7 +258,7 @@ impl Dialler {
     }
 }
 
-/// Closes `link` unless it leads to `name`.
+/// Returns `link` if its peer is `name`. Otherwise closes the link and returns an error.
 pub(crate) fn expect(link: Link, name: &NodeName) -> Result<Link, LinkError> {
     if link.peer() == name {
         return Ok(link);

@@ -1,4 +1,7 @@
-//! Dials and accepts links.
+//! [`Endpoint`]: the object through which a node dials and accepts links (QUIC connections to other nodes).
+//!
+//! Outgoing links are delegated to `dialler.rs`. Incoming links arrive at the endpoint's UDP port, or inside TCP
+//! connections that the machine's `Router` hands over. This module runs their handshakes, and limits how many run at once.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -33,7 +36,7 @@ use crate::{
     tls,
 };
 
-/// Concurrent incoming handshakes over UDP, and again over TCP. Each costs about 0.5 ms of CPU.
+/// The limit on concurrent incoming handshakes. UDP and TCP each have this many. A handshake costs about 0.5 ms of CPU time.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
 
 /// Beyond this many handshakes, peers must first validate their address with a QUIC retry.
@@ -73,8 +76,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Opens an endpoint with a certificate that names `me`. Without `listen`, it only dials. Stopping `tasks`
-    /// closes all its links.
+    /// Opens an endpoint with a certificate that names `me`. Without `listen`, the endpoint only dials. Stopping `tasks`
+    /// closes all of the endpoint's links.
     pub fn open(
         listen: Option<SocketAddr>,
         config: &LinkConfig,
@@ -112,7 +115,7 @@ impl Endpoint {
         })
     }
 
-    /// Makes an endpoint that listens also accept the links that arrive for `service` at the machine's TCP port.
+    /// Also accepts the links that arrive for `service` at the machine's TCP port. Does nothing if the endpoint does not listen.
     pub fn accept_tcp(&self, service: Service) {
         let Some(socket) = self.listener.clone() else {
             return;
@@ -136,7 +139,7 @@ impl Endpoint {
         &self.dialler.router
     }
 
-    /// What this node's own certificate states.
+    /// The name and the rights that this node's own certificate states.
     pub fn identity(&self) -> NodeIdentity {
         self.peers.tls.current().identity.clone()
     }
@@ -165,7 +168,7 @@ impl Endpoint {
         self.dialler.connect(address, Service::Relay).await
     }
 
-    /// Notes that an outgoing link has stopped working. If that keeps happening over UDP, later ones prefer TCP.
+    /// Records that an outgoing link has stopped working. If that keeps happening over UDP, later links to the peer prefer TCP.
     pub fn report_silence(&self, link: &Link) {
         let peer = link.peer();
         let history = &self.dialler.udp_history;
@@ -206,13 +209,14 @@ async fn accept_links(
     accepted: mpsc::Sender<Link>,
     tasks: TaskGroup,
 ) {
-    // Only machines get as far as a handshake over TCP, so no stranger can delay those.
+    // UDP and TCP have separate pools. The TCP port lets only machines of the installation reach a handshake, so a flood
+    // of UDP handshakes from strangers cannot delay links over TCP.
     let [over_udp, over_tcp] = [(); 2].map(|()| Pool::new(HANDSHAKES_MAX, Eviction::Newest));
     while let Some(incoming) = listener.accept().await {
         let carrier = socket.carrier(incoming.remote_address());
-        let remote = (carrier.as_ref()).map_or(incoming.remote_address(), |it| it.remote);
+        let remote = (carrier.as_ref()).map_or(incoming.remote_address(), |carrier| carrier.remote);
         let is_busy = over_udp.len() >= UNVALIDATED_HANDSHAKES_MAX;
-        let slot = match carrier.and_then(|it| it.caller.clone()) {
+        let slot = match carrier.and_then(|carrier| carrier.caller.clone()) {
             Some(machine) => over_tcp.take(machine),
             None if is_busy && !incoming.remote_address_validated() => {
                 // On error the attempt is dropped, which rejects it.
@@ -236,7 +240,7 @@ async fn accept_links(
             };
             match result {
                 Ok(link) => drop(accepted.send(link).await),
-                // The peer has tried several paths, and another one was faster.
+                // The peer has tried several paths at once, and has cancelled this handshake because another path was faster.
                 Err(LinkError::Handshake(CloseReason::Remote(reason))) => {
                     tracing::debug!(%remote, reason, "link handshake cancelled");
                 }

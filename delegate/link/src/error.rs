@@ -1,4 +1,4 @@
-//! Why a link or a connection to another machine could not be established.
+//! The errors of dialling: [`LinkError`] for a QUIC link, and [`RouteError`] for a TCP connection to another machine's port.
 
 use std::io;
 
@@ -34,11 +34,11 @@ pub enum LinkError {
 pub struct RouteError {
     /// The `HOST:PORT` that was dialled.
     pub address: String,
-    /// What happened there.
+    /// Why the connection to that address failed.
     pub failure: RouteFailure,
 }
 
-/// See [`RouteError`].
+/// The cause of a [`RouteError`].
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum RouteFailure {
@@ -57,8 +57,8 @@ pub enum RouteFailure {
 }
 
 impl RouteFailure {
-    /// Whether this failure of the direct path shows that the machine is up and its node is not. A load balancer's
-    /// refusal shows nothing.
+    /// Whether this failure of the direct path shows that the machine is up but its node is stopped. A refused connection
+    /// shows that only without a load balancer, because the balancer itself may have refused.
     pub(crate) fn shows_stopped_node(&self, has_balancer: bool) -> bool {
         match self {
             Self::Io(error) => error.kind() == io::ErrorKind::ConnectionRefused && !has_balancer,

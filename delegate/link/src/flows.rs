@@ -1,7 +1,8 @@
-//! What an endpoint's earlier links have shown about UDP. It does no I/O.
+//! Tracks how well UDP has worked for an endpoint's earlier links, so that the dialler can prefer TCP. This module does no I/O.
 //!
-//! A link may have to avoid UDP although its handshakes succeed. A firewall that inspects traffic passes the first
-//! packets of each flow, and drops the rest once it has recognized QUIC.
+//! A link may have to avoid UDP although its handshakes succeed. A firewall that inspects traffic passes the first packets
+//! of each flow, and drops the rest once it has recognized QUIC. After three such losses in a row, UDP to that peer is
+//! avoided for a pause that doubles with each further loss.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,10 +13,11 @@ use tokio::time::Instant;
 
 use crate::{name::NodeName, socket::Path, timeouts::TIMEOUTS};
 
-/// A peer that stalls or restarts looks the same, so the first losses prove nothing.
+/// The number of lost flows after which UDP is still used. A peer that stalls or restarts also makes a flow fall silent, so
+/// the first losses do not prove that UDP is blocked.
 const LOSSES_TOLERATED: u32 = 2;
 
-/// The state that one outgoing link leaves for the next.
+/// The results of earlier outgoing links, which influence the paths that the next link tries.
 #[derive(Default)]
 pub(crate) struct UdpHistory {
     /// The UDP flows to each peer that have recently fallen silent after their handshake.
@@ -39,7 +41,7 @@ struct Losses {
 }
 
 impl UdpHistory {
-    /// Counts a loss. Returns how long UDP is avoided from now on.
+    /// Records that a UDP flow to `peer` has fallen silent. Returns how long UDP is avoided from now on, if at all.
     pub(crate) fn add_loss(&mut self, peer: &NodeName, now: Instant) -> Option<Duration> {
         self.losses
             .retain(|_, losses| now < losses.avoided_until + TIMEOUTS.udp_loss_expiry);

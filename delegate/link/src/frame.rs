@@ -1,10 +1,12 @@
-//! Framing: a varint length, followed by that many bytes.
+//! Splits the bytes of a QUIC stream into frames, and encodes frames. A frame is a varint length, followed by that many bytes.
+//!
+//! This module does no I/O. `stream.rs` connects it to the streams of a link.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use smallvec::SmallVec;
 
-/// Five varint bytes.
+/// The number of bits in the longest accepted length prefix: five varint bytes of seven bits each.
 const LENGTH_BITS_MAX: u32 = 35;
 
 /// Why a stream cannot be split into frames.
@@ -68,10 +70,10 @@ impl FrameDecoder {
     /// Takes the input after the last frame, for streams that continue without framing.
     pub fn take_rest(&mut self) -> Option<Bytes> {
         let rest = std::mem::take(&mut self.chunk);
-        (!rest.is_empty()).then_some(rest)
+        if rest.is_empty() { None } else { Some(rest) }
     }
 
-    /// Bytes received of the incomplete frame.
+    /// The number of bytes of the incomplete frame that have been received.
     pub fn buffered(&self) -> usize {
         self.partial.len()
     }
@@ -251,7 +253,7 @@ mod tests {
     #[test]
     fn length_prefix_does_not_allocate() {
         let mut frames = FrameDecoder::default();
-        // Announces almost 1 MiB and sends three bytes.
+        // The prefix announces almost 1 MiB, but only three bytes follow.
         frames.push(Bytes::from_static(&[0xff, 0xff, 0x3f, 1, 2, 3]));
         assert_eq!(frames.next(BYTES_MAX), Ok(None));
         assert!(frames.partial.capacity() < 1_024);

@@ -1,4 +1,7 @@
 //! Reads a node's name and rights from the subject alternative names of its certificate.
+//!
+//! There are two rights. The *hub right* lets a node serve an etcd cluster to other nodes. The key scope says which keys
+//! the node may access. Nothing here verifies a certificate: `verify.rs` does that during the handshake.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use meridian_keyspace::KeyScope;
@@ -52,8 +55,8 @@ impl NodeIdentity {
         })
     }
 
-    /// Whether this node may read the log from `delegate`. A delegate can omit or forge what it
-    /// relays, so it must have at least this node's rights.
+    /// Whether this node may read the log from `delegate`, the node that relays the log within a region. A delegate can
+    /// omit or forge what it relays, so the delegate must have at least this node's rights.
     pub fn may_follow(&self, delegate: &Self) -> bool {
         delegate.scope.includes(&self.scope) && (delegate.is_hub || !self.is_hub)
     }
@@ -70,7 +73,8 @@ pub fn prefix_uri(prefix: &[u8]) -> String {
 }
 
 /// Returns the line of `LinkConfig::members` for the node with this DER-encoded `SubjectPublicKeyInfo`.
-/// It admits only certificates that are restricted to exactly these `prefixes`, and have the hub right only if `is_hub`.
+///
+/// The line admits a certificate only if it is restricted to exactly these `prefixes`, and its hub right matches `is_hub`.
 pub fn member_line(
     name: &NodeName,
     public_key: &[u8],
@@ -145,7 +149,10 @@ pub(crate) fn subject(certificate: &CertificateDer<'_>) -> String {
 
 fn parse(uri: &str) -> Option<NodeName> {
     let (region, name) = uri.strip_prefix(SCHEME)?.split_once('/')?;
-    (is_label(region) && is_label(name)).then(|| NodeName {
+    if !is_label(region) || !is_label(name) {
+        return None;
+    }
+    Some(NodeName {
         region: region.to_owned(),
         name: name.to_owned(),
     })

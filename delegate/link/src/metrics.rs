@@ -1,4 +1,4 @@
-//! Metrics of links. Labels never contain node names or addresses.
+//! The metrics of links (QUIC connections between nodes). Labels never contain node names or addresses.
 
 use metrics::counter;
 

@@ -1,4 +1,4 @@
-//! Node names.
+//! [`NodeName`]: the region and name that identify a node in its certificate and in messages between nodes.
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
-//! The sockets between machines: the operating system's, or those of a simulation.
+//! Creates the UDP and TCP sockets that connect machines, and sets their options.
+//!
+//! While a simulation runs, the same functions return simulated sockets, so the rest of the crate runs unchanged in tests.
 
 use std::{
     io,
@@ -21,10 +23,11 @@ use tokio::net::TcpStream;
 /// Socket buffer size: 30 ms at 1 Gbit/s. Linux caps it at `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// An idle TCP connection is probed this often, which also keeps it in the tables of NATs. It ends after three silent probes.
+/// The interval of TCP keepalive probes, which also keep an idle connection in the tables of NATs. The connection ends
+/// after three unanswered probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// What the kernel has not sent yet cannot be overtaken by a heartbeat.
+/// Limits the unsent data in the kernel's TCP buffer. A heartbeat cannot overtake that data, so more would delay heartbeats.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 pub(crate) fn bind_udp(address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -53,16 +56,16 @@ pub(crate) fn start_quic(
     quinn::Endpoint::new_with_abstract_socket(EndpointConfig::default(), server, socket, runtime)
 }
 
-/// What the peer gets when a TCP connection is dropped.
+/// Whether dropping a TCP connection closes it normally (FIN) or resets it (RST).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnDrop {
     Finish,
-    /// A load balancer keeps a half-closed connection until its backend responds. With one frozen backend, abandoned
-    /// attempts would soon take all its connections.
+    /// For connections to a load balancer, which keeps a half-closed connection until its backend responds. With one frozen
+    /// backend, abandoned attempts would soon use up all of the balancer's connections.
     Reset,
 }
 
-/// Connects to the first of `addresses` that accepts, and returns that too. The caller must set a deadline.
+/// Connects to the first of `addresses` that accepts, and returns the stream with that address. The caller must set a deadline.
 pub(crate) async fn connect_tcp(
     addresses: &[SocketAddr],
     on_drop: OnDrop,
@@ -79,7 +82,7 @@ pub(crate) async fn connect_tcp(
     Ok((tune(stream), remote))
 }
 
-/// Returns the connections to `address`, each with its source.
+/// Listens on `address`, and returns the incoming connections, each with its source address.
 pub(crate) fn listen_tcp(
     address: SocketAddr,
 ) -> Result<BoxStream<'static, (Stream, SocketAddr)>, BindError> {
@@ -94,7 +97,8 @@ pub(crate) fn listen_tcp(
     Ok(connections.boxed())
 }
 
-/// An option fails only if the connection has ended, which its user will notice.
+/// Sets the socket options. Errors are ignored: setting an option fails only if the connection has ended, and the next read
+/// or write reports that.
 fn tune(stream: TcpStream) -> Stream {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_INTERVAL)
@@ -106,7 +110,7 @@ fn tune(stream: TcpStream) -> Stream {
     Box::new(stream)
 }
 
-/// Lets the calls of a busy link share packets.
+/// Tokio as quinn's runtime, except that quinn's tasks run under `batching`, so that the calls on a busy link share packets.
 #[derive(Debug)]
 struct BatchingRuntime;
 

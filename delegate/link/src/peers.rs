@@ -1,4 +1,8 @@
-//! Tracks an endpoint's open links, to share quotas per peer and to close links on revocation.
+//! Tracks an endpoint's open links (QUIC connections to other nodes).
+//!
+//! The endpoint registers each link here after its handshake, for two purposes. All links of one peer share one set of
+//! quotas. And a link is closed when its peer is removed from the list of members, although TLS checks a certificate only
+//! once.
 
 use std::{
     collections::HashMap,
@@ -36,6 +40,7 @@ pub(crate) struct Peers {
 struct OpenLink {
     link: WeakLink,
     certificate: CertificateDer<'static>,
+    /// The TLS configuration against which the certificate was last checked. The check is repeated only after a reload.
     checked_with: Weak<TlsConfig>,
 }
 
@@ -92,7 +97,7 @@ impl Peers {
         })
     }
 
-    /// Closes the links of revoked certificates and removes ended links, until dropped.
+    /// Periodically closes the links whose certificates were revoked, and removes the entries of ended links. Never returns.
     pub(crate) async fn enforce_revocations(self: Arc<Self>) {
         loop {
             tick(CHECK_INTERVAL).await;
@@ -106,7 +111,7 @@ impl Peers {
 }
 
 impl OpenLink {
-    /// Returns whether the link is still open.
+    /// Closes the link if a reloaded configuration revokes its certificate. Returns whether the link is still open.
     fn check(&mut self, tls: &Arc<TlsConfig>) -> bool {
         let Some(link) = self.link.upgrade() else {
             return false;

@@ -1,4 +1,8 @@
-//! A limited number of connections or handshakes, shared fairly between their owners.
+//! Limits the number of connections or handshakes, and shares that number fairly between their owners.
+//!
+//! An owner is a machine, a token or a source network. Taking a slot always succeeds. If the pool is then over its
+//! capacity, the owner with the most slots loses one slot, which may be the new one. So a flood from one owner evicts only
+//! that owner's connections. The TCP port, the arbiter's proxy and the QUIC endpoint use such pools.
 
 use std::{
     cmp::Reverse,
@@ -9,12 +13,13 @@ use std::{
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Which connection the owner with the most gives up when the pool is full.
+/// Which slot is evicted from the owner with the most slots when the pool is full.
 #[derive(Clone, Copy)]
 pub(crate) enum Eviction {
-    /// For strangers. Behind a load balancer they all have one address, and idle ones must not lock others out.
+    /// For unauthenticated callers. Behind a load balancer they all have one address, so idle connections must not lock new
+    /// callers out.
     Oldest,
-    /// For machines, whose old connections are the important ones.
+    /// For machines of the installation, whose established connections matter more than new ones.
     Newest,
 }
 
@@ -29,13 +34,13 @@ type Slots = BTreeMap<u64, CancellationToken>;
 #[derive(Default)]
 struct State {
     owners: BTreeMap<String, Slots>,
-    /// The owners by their number of slots, and then by the age of their oldest one.
+    /// The owners, ordered by their number of slots and then by the age of their oldest slot. The last owner loses a slot first.
     ranking: BTreeSet<(usize, Reverse<u64>, String)>,
     len: usize,
     last_id: u64,
 }
 
-/// A place in a pool, until it is dropped.
+/// Counts one connection against a pool, until the slot is dropped or evicted.
 pub(crate) struct Slot {
     pool: Arc<Pool>,
     pub(crate) owner: String,
@@ -91,7 +96,7 @@ impl State {
         });
     }
 
-    /// Changes the slots of `owner`, and keeps the length and the ranking in step.
+    /// Applies `change` to the slots of `owner`, and updates `len` and `ranking` to match.
     fn change(&mut self, owner: &str, change: impl FnOnce(&mut Slots)) {
         let rank = |slots: &Slots| {
             let oldest = *slots.keys().next()?;

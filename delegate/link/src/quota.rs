@@ -1,4 +1,7 @@
-//! Limits the resources that one peer can use on this node, summed over all links with its certificate name.
+//! Limits the resources that one peer can use on this node, so that a faulty or hostile peer cannot exhaust them.
+//!
+//! All links with the same certificate name share one [`Quotas`]. Code that uses a resource holds a [`Reservation`], which
+//! returns its amount to the quota when it is dropped.
 
 use std::sync::{
     Arc,
@@ -7,7 +10,7 @@ use std::sync::{
 
 use crate::metrics;
 
-/// Links per peer. A node needs two or three; those of a crashed process linger for ten seconds.
+/// Links per peer. A node needs two or three links, and the links of a crashed process stay open for ten seconds.
 pub(crate) const LINKS_MAX: usize = 16;
 
 /// Log subscriptions per peer. Each can hold a compression context of several MiB.
@@ -16,7 +19,7 @@ pub(crate) const SUBSCRIPTIONS_MAX: usize = 32;
 /// Snapshots per peer: a quarter of the limit for all peers.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
 
-/// Tunnels per peer. A node keeps one open, and needs others briefly.
+/// Tunnels (byte streams inside a link) per peer. A node keeps one tunnel open, and needs further tunnels only briefly.
 const TUNNELS_MAX: usize = 8;
 
 /// Streams per peer that have their own connection to etcd: database snapshots and range streams. This is
@@ -34,7 +37,7 @@ const BYTES_MAX: usize = if cfg!(test) { 96 << 20 } else { 512 << 20 };
 
 /// One peer's quotas.
 pub struct Quotas {
-    /// Identifies the peer's share of etcd. Never zero, which stands for this node.
+    /// A random id by which the peer's share of etcd's capacity is tracked. It is never zero, because zero means this node.
     pub peer: u32,
     pub(crate) links: Quota,
     pub(crate) subscriptions: Quota,
@@ -106,8 +109,8 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Fails if the quota was already used up. The last addition may exceed the limit, so that a
-    /// single very large response still passes.
+    /// Adds `amount`, and fails if the quota was already used up. The last addition may exceed the limit, so that a single
+    /// very large response still passes.
     pub fn grow(&mut self, amount: usize) -> Result<(), QuotaExceeded> {
         if self.grow_unchecked(amount) >= self.quota.limit {
             metrics::link_rejected("quota");

@@ -1,8 +1,19 @@
-//! Connects the machines of an installation through one TCP port each (decision 0044).
+//! Connects the machines of an installation through one TCP port per machine (decision 0044).
 //!
-//! The rest of the code knows a service by the address that it has in its own region. The [`Router`] turns that into a
-//! connection: to the machine's port, to its site's address, or through a third machine. A connection starts with a
-//! header that names the machine and the service. What follows is TLS or QUIC between the two ends.
+//! Between regions, a firewall may allow only one port, a site (a region with an etcd cluster) may be behind a load
+//! balancer, and two regions may not reach each other at all. Callers therefore name a service by the address that it has
+//! inside its own region, and the [`Router`] finds a path:
+//!
+//! 1. The router looks the address up in its list of machines ([`Routes`]).
+//! 2. It dials the machine's port, or the load balancer of the machine's site. If that is slow, it also tries a *detour*
+//!    through a third machine.
+//! 3. It sends a signed header that names the target machine and the [`Service`].
+//! 4. The machine that accepts the connection serves it, or passes it on: at most once between regions, and once inside the
+//!    target's site. One byte in reply reports the result.
+//! 5. The two ends then run TLS or QUIC over the connection, so the machines in between cannot read or change the data.
+//!
+//! A caller without a valid signature is a *stranger*. A stranger must never get a detour, reach anything but `Ping` and
+//! `Installation` at the site that it has dialled, or use up the connections that are reserved for machines.
 
 mod dial;
 mod header;

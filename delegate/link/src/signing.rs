@@ -1,4 +1,8 @@
-//! Signs messages with a node's certificate, and verifies that a hub has signed a message.
+//! Signs messages with a node's link certificate, and verifies that a hub has signed a message.
+//!
+//! TLS authenticates only the direct peer. A message that is stored or passed on by other nodes, such as the topology
+//! record that names the home, needs a signature of its own. A hub is a node whose certificate lets it serve an etcd
+//! cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,12 +27,12 @@ use crate::{
 /// The longest certificate chain in a signature.
 const CHAIN_MAX: usize = 8;
 
-/// Signs and verifies with the certificate files of a [`LinkConfig`]. It reloads the files when they change.
+/// Signs and verifies with the certificate files of a [`LinkConfig`], and reloads the files when they change.
 pub struct SigningKeys(Reloading<Keys>);
 
 /// A signature, with the certificates that are needed to verify it.
 pub struct MessageSignature {
-    /// The signing time in seconds since 1970. The signature does not cover it.
+    /// The signing time in seconds since 1970. The signature does not cover this field.
     pub time: u64,
     /// The signer's certificate and its issuers: DER in base64.
     pub certificates: Vec<String>,
@@ -64,10 +68,13 @@ impl SigningKeys {
         Ok(Self(Reloading::new(files, move || Keys::read(&config))?))
     }
 
-    /// Signs `message` with this node's key. The key also signs TLS handshakes, so start `message` with a context.
+    /// Signs `message` with this node's key.
+    ///
+    /// The same key signs TLS handshakes. Start `message` with a fixed context string, so that the signature is valid for
+    /// no other purpose.
     ///
     /// # Errors
-    /// Why the private key cannot sign.
+    /// Returns the reason why the private key cannot sign.
     pub fn sign(&self, message: &[u8]) -> Result<MessageSignature, String> {
         let keys = self.0.current();
         let schemes = keys.verifier.supported_verify_schemes();

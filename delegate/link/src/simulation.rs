@@ -1,4 +1,8 @@
 //! An in-memory network with UDP and TCP for simulated [`Process`]es. Only tests enable this module.
+//!
+//! A test installs a function that decides the delay or loss of each packet. `net.rs` then opens simulated sockets instead
+//! of real sockets, so that the real links and routes run on virtual time. The module also simulates TCP load balancers,
+//! and holds the switch for deliberately planted bugs.
 
 use std::{
     cell::RefCell,
@@ -30,7 +34,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-/// The ports for UDP sockets that request none.
+/// The ports for UDP sockets that are bound to port zero.
 const UDP_PORTS: Range<u16> = 10_000..40_000;
 
 /// The source ports of TCP connections.
@@ -40,7 +44,8 @@ const TCP_PORTS: Range<u16> = 40_000..u16::MAX;
 const TCP_BYTES: usize = 64 << 10;
 const SEGMENTS_MAX: usize = 1024;
 
-/// Linux's first timeouts for a SYN and for data. They double, and the sender gives up after a few.
+/// Linux's first retransmission timeouts for a SYN and for data. They double with each attempt, and the sender gives up
+/// after `TRANSMISSIONS_MAX` attempts.
 const SYN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 const TRANSMISSIONS_MAX: u32 = 7;
@@ -99,12 +104,13 @@ impl Network {
             self.clone().balance(server, to.ip(), backend);
         } else {
             let listener = self.listeners.lock().get(&to).cloned();
-            let accepted = listener.and_then(|it| it.try_send((Box::new(server), from)).ok());
+            let accepted =
+                listener.and_then(|listener| listener.try_send((Box::new(server), from)).ok());
             accepted.ok_or(io::ErrorKind::ConnectionRefused)?;
         }
         let (from_client, to_client) = split(client_end);
         let (from_server, to_server) = split(server_end);
-        // These are the kernels' work, which goes on when a process is frozen or killed.
+        // These tasks simulate the kernels, so they keep running when a simulated process is frozen or killed.
         tokio::spawn(self.clone().carry((from, from_client), (to, to_server)));
         tokio::spawn(self.carry((to, from_server), (from, to_client)));
         Ok(Box::new(client))
@@ -168,7 +174,7 @@ pub fn is_tcp(from: SocketAddr, to: SocketAddr) -> bool {
     TCP_PORTS.contains(&from.port()) || TCP_PORTS.contains(&to.port())
 }
 
-/// Switches on the bug with this name in the simulated processes of this thread, or none.
+/// Switches on the deliberate bug with this name in the simulated processes of this thread. `None` switches all bugs off.
 pub fn plant(bug: Option<String>) {
     PLANTED.set(bug);
 }
@@ -178,14 +184,15 @@ pub fn is_planted(bug: &str) -> bool {
     PLANTED.with_borrow(|planted| planted.as_deref() == Some(bug))
 }
 
-/// quinn prepares every permitted stream during the handshake, which would take half of a simulation's time.
+/// Lowers the stream limit in a simulation. quinn prepares every permitted stream during the handshake, which would take
+/// half of a simulation's running time.
 pub(crate) fn limit_streams(config: &mut TransportConfig) {
     if Process::current().is_some() {
         config.max_concurrent_bidi_streams(256u32.into());
     }
 }
 
-/// This and the next functions return `None` outside a simulation.
+/// Returns quinn's settings for the simulated network. Like the functions below, it returns `None` outside a simulation.
 pub(crate) fn quic_settings() -> Option<(EndpointConfig, Arc<dyn Runtime>)> {
     Network::current()?;
     let mut config = EndpointConfig::default();

@@ -1,7 +1,16 @@
-//! The socket under a QUIC endpoint. It sends each link's packets over that link's carrier: a UDP flow or a TCP connection.
+//! The virtual UDP socket under a QUIC endpoint, which lets a link run over UDP or TCP and change between them.
 //!
-//! QUIC knows such a peer by an *alias*, an address that exists only here. The dialling end can give the alias another
-//! carrier. To the accepting end, that is an ordinary migration (RFC 9000, section 9).
+//! Each link has a *carrier*: a UDP flow with its own source port, or a TCP connection in which each packet follows its
+//! length. quinn expects one UDP socket, so this module gives each carrier an *alias*, a multicast address that exists only
+//! here:
+//!
+//! - A packet that quinn sends to an alias goes out through that alias's carrier.
+//! - A packet that arrives on a carrier appears to quinn to come from the alias.
+//! - To change a link's path, the dialling end assigns another carrier to the alias. The accepting end sees an ordinary
+//!   QUIC migration (RFC 9000, section 9).
+//! - An alias expires when nothing has been sent to it for some time, which closes its carrier.
+//!
+//! Sending on a carrier must never block, because that would stall all other links of the endpoint. Packets are dropped instead.
 
 use std::{
     collections::BTreeMap,
@@ -33,8 +42,8 @@ const PACKET_BYTES_MAX: usize = 1472;
 /// The length of each queue between QUIC and TCP. An outgoing entry has up to ten packets.
 const QUEUED_MAX: usize = 256;
 
-/// A packet that has waited this long for TCP is dropped. Without that sign of congestion, QUIC would let a snapshot
-/// queue up in front of the heartbeats.
+/// A packet that has waited this long for TCP is dropped. QUIC needs such losses to detect congestion. Without them, it
+/// would let a snapshot queue up in front of the heartbeats.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 const BUFFER_BYTES: usize = 32 << 10;
@@ -52,7 +61,7 @@ pub enum Path {
     Udp,
     /// TCP, directly to the machine.
     Tcp,
-    /// TCP, which the site's load balancer has given to another of its machines.
+    /// TCP, through another machine of the site, to which the site's load balancer has given the connection.
     Sibling,
     /// TCP, through this machine or site.
     Detour(String),
@@ -63,7 +72,7 @@ pub(crate) struct Carrier {
     pub(crate) path: Path,
     /// The address of the next machine on the path.
     pub(crate) remote: SocketAddr,
-    /// The machine that has opened it, unless that is this one.
+    /// The machine that has opened the carrier, or `None` if this machine has opened it.
     pub(crate) caller: Option<String>,
     /// Cancelled when the carrier should be replaced.
     pub(crate) failed: CancellationToken,
@@ -75,7 +84,7 @@ pub(crate) struct Carrier {
 enum Output {
     Udp(Arc<dyn AsyncUdpSocket>),
     Tcp {
-        /// Takes packets, each after its length in two bytes, with the time of sending.
+        /// The queue of outgoing packets, with the time at which they were queued. Each packet follows its length in two bytes.
         queue: mpsc::Sender<(Instant, Vec<u8>)>,
         /// Closes the connection even if a write to it is stuck.
         _close: DropGuard,
@@ -83,7 +92,7 @@ enum Output {
 }
 
 pub(crate) struct Socket {
-    /// Serves the peers that have no alias.
+    /// The real UDP socket, which serves the peers that have no alias.
     udp: Arc<dyn AsyncUdpSocket>,
     is_ipv6: bool,
     aliases: Mutex<Aliases>,
@@ -107,7 +116,7 @@ struct Inputs {
     /// The packets of all TCP connections.
     inbox: mpsc::Receiver<(SocketAddr, Vec<u8>)>,
     flows: Vec<Weak<Carrier>>,
-    /// The input that is read first. They take turns, so that a busy one starves no other.
+    /// The input that was read last. The inputs are read in turn, so that a busy input cannot starve the others.
     next: usize,
     reader: Waker,
 }
@@ -157,7 +166,7 @@ impl Socket {
             let _failed = failed;
             let stopped = async {
                 stop.cancelled().await;
-                // The endpoint is about to send the packet that closes the link.
+                // Keep running briefly, because the endpoint is about to send the packet that closes the link.
                 sleep(QUEUE_DELAY_MAX).await;
             };
             tokio::select! {
@@ -188,7 +197,7 @@ impl Socket {
         (alias, carrier)
     }
 
-    /// Returns a multicast address, because no real packet comes from one.
+    /// Returns an unused alias. Aliases are multicast addresses, because no real packet has a multicast source.
     fn new_alias(&self) -> SocketAddr {
         let count = &mut self.aliases.lock().count;
         *count = count.wrapping_add(1);
@@ -215,18 +224,18 @@ impl Socket {
         Some(self.aliases.lock().entries.get(&alias)?.carrier.clone())
     }
 
-    /// Moves `alias` to the carrier of another alias, which receives nothing from now on.
+    /// Assigns `carrier` to `alias`. The alias that had this carrier before receives nothing from now on.
     pub(crate) fn switch(&self, alias: SocketAddr, carrier: Arc<Carrier>) {
         *carrier.alias.lock() = alias;
         if let Some(former) = self.assign(alias, carrier) {
-            // The peer uses the former carrier for another round trip.
+            // Keep the former carrier open briefly under a temporary alias, because the peer uses it for another round trip.
             let holder = self.new_alias();
             self.assign(holder, former.carrier);
             self.release(holder);
         }
     }
 
-    /// Ends `alias` soon.
+    /// Makes `alias` expire within `RELEASED_SECONDS`, even if packets are still sent to it.
     pub(crate) fn release(&self, alias: SocketAddr) {
         if let Some(entry) = self.aliases.lock().entries.get_mut(&alias) {
             entry.is_released = true;
@@ -234,8 +243,9 @@ impl Socket {
         }
     }
 
-    /// Closes the carriers that are no longer used. Streams can outlive every handle of their link, so only silence shows
-    /// that for certain. Never returns.
+    /// Closes the carriers on which nothing has been sent for some time. Never returns.
+    ///
+    /// Dropping a link's handles is not enough to close its carrier, because streams can outlive every handle of their link.
     pub(crate) async fn expire_aliases(self: Arc<Self>) {
         loop {
             tick(Duration::from_secs(1)).await;
@@ -259,19 +269,22 @@ impl Socket {
 }
 
 impl Carrier {
-    /// A full queue drops the packets, as a router does. To wait would stall the endpoint's other links.
+    /// Sends the packets, or drops them if the queue is full, as a network router does. Waiting would stall the endpoint's
+    /// other links.
     fn send(&self, transmit: &Transmit<'_>) {
         let size = transmit.segment_size.unwrap_or(PACKET_BYTES_MAX);
         match &self.output {
             Output::Udp(flow) => {
-                // A socket may find out only now that its interface cannot split batches.
+                // Check the batch size on each send, because a socket can discover at any time that its interface cannot
+                // split batches.
                 let batch_bytes = size * flow.max_transmit_segments();
                 for contents in transmit.contents.chunks(batch_bytes) {
+                    let is_batch = contents.len() > size;
                     let _ = flow.try_send(&Transmit {
                         destination: self.remote,
                         ecn: transmit.ecn,
                         contents,
-                        segment_size: (contents.len() > size).then_some(size),
+                        segment_size: is_batch.then_some(size),
                         src_ip: None,
                     });
                 }

@@ -1,4 +1,8 @@
-//! Framed QUIC streams with size limits and per-peer quotas.
+//! The streams of a link (a QUIC connection between nodes): their kinds, priorities, framing and size limits.
+//!
+//! Each request has its own bidirectional stream. The opener sends one byte with the [`StreamKind`], and both sides then
+//! exchange length-prefixed frames. On a stream that the peer has opened, large requests and unread responses count against
+//! that peer's quota, so that one peer cannot exhaust this node's memory.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -19,8 +23,8 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// and warns about limits above 10 MiB.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Smaller frames do not count towards the peer's quota, so heartbeats and ordinary calls still pass
-/// when it is used up. The limit on streams per link bounds the memory that these frames use.
+/// Frames up to this size do not count towards the peer's quota, so heartbeats and ordinary calls still pass when the quota
+/// is used up. The limit on streams per link bounds the memory that these frames use.
 const UNMETERED_BYTES: usize = 4 << 10;
 
 /// The largest frame of a [`StreamKind::Tunnel`].
@@ -43,7 +47,7 @@ pub enum StreamKind {
     UnaryCall = 4,
     /// A streaming gRPC call.
     StreamingCall = 5,
-    /// The home's read index.
+    /// The home's read index, which is its current revision.
     ReadIndex = 6,
     /// A read index that the delegate shares within its region.
     RegionReadIndex = 7,
@@ -77,16 +81,17 @@ pub enum StreamKind {
     Tunnel = 25,
     /// The times and authors of revisions.
     Stamps = 40,
-    /// The floors of the prefixes that have local reads.
+    /// For each prefix with local reads, the revision of its last change (its *floor*).
     Floors = 41,
-    /// The same, requested with the hub's login.
+    /// Like `Floors`, but requested with the hub's login.
     NodeFloors = 42,
     /// A part of a neighbour's history.
     History = 43,
 }
 
 impl StreamKind {
-    /// Higher priorities send first. Snapshots share the log's priority, or a busy log would starve them.
+    /// Returns the stream's priority. Streams with a higher priority send first. Snapshots share the log's priority,
+    /// because a busy log would otherwise starve them.
     fn priority(self) -> i32 {
         match self {
             Self::Control
@@ -107,7 +112,7 @@ impl StreamKind {
     fn message_bytes_max(self) -> usize {
         match self {
             Self::Snapshot | Self::WatchRange => 4 << 20,
-            // All users of the home. Only hubs can send these.
+            // One message can list all etcd users of the home. Only hubs can send these messages.
             Self::Site => 32 << 20,
             _ => 256 << 10,
         }
@@ -130,10 +135,10 @@ impl StreamKind {
 /// Why a link ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// This node closed it.
+    /// This node closed the link.
     #[error("this node closed the link")]
     Local,
-    /// The peer closed it, with this explanation.
+    /// The peer closed the link, with this explanation.
     #[error("the peer closed the link: {0}")]
     Remote(String),
     /// The TLS handshake failed, normally because one end rejected the other's certificate.
@@ -200,7 +205,7 @@ impl StreamError {
 /// Dropping an unfinished stream resets it, so the peer cannot mistake it for a complete one.
 pub struct SendStream {
     stream: quinn::SendStream,
-    /// Sent with the first write, which saves a packet.
+    /// The stream's kind, until it has been sent. It is sent with the first write, which saves a packet.
     opening: Option<StreamKind>,
     finished: bool,
     /// The quota used by the response that is being written, if the peer opened the stream.
@@ -312,7 +317,7 @@ impl Drop for SendStream {
     }
 }
 
-/// The receiving half of a stream. Reads are cancel-safe. Dropping it stops the sender.
+/// The receiving half of a stream. Reads are cancel-safe. Dropping this half stops the sender.
 pub struct RecvStream {
     stream: quinn::RecvStream,
     kind: StreamKind,

@@ -1,4 +1,4 @@
-//! Background tasks that end when their group stops.
+//! Spawns background tasks that are cancelled when their `TaskGroup` stops, so that each task need not check for shutdown itself.
 
 use meridian_runtime::TaskGroup;
 use tokio_util::sync::{CancellationToken, DropGuard};

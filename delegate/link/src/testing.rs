@@ -1,4 +1,5 @@
-//! Test fixtures: certificates, endpoints, links and log capture.
+//! Fixtures for the tests of this crate and of the crates that use it: a certificate authority, endpoints, a connected pair
+//! of links, and log capture.
 
 #![allow(
     missing_docs,
@@ -95,7 +96,9 @@ impl Authority {
         change: impl FnOnce(&mut CertificateParams),
     ) -> LinkConfig {
         let mut names = vec!["node.meridian.internal".to_owned()];
-        names.extend((kind == CertKind::Hub).then(|| "hub.meridian.internal".to_owned()));
+        if kind == CertKind::Hub {
+            names.push("hub.meridian.internal".to_owned());
+        }
         let mut params = CertificateParams::new(names).unwrap();
         let uri = format!("meridian://{name}");
         let uri = SanType::URI(uri.as_str().try_into().unwrap());
@@ -245,10 +248,10 @@ pub fn mutate(seeds: &[Vec<u8>], rounds: u64, mut test: impl FnMut(&[u8])) {
                     bytes[at] = *random.choice(&[0, 0x7f, 0x80, 0xff]).unwrap()
                 }
                 4 => {
-                    let other = &seeds[random.usize(..seeds.len())];
-                    let from = random.usize(..=other.len());
+                    let donor = &seeds[random.usize(..seeds.len())];
+                    let from = random.usize(..=donor.len());
                     bytes.truncate(at);
-                    bytes.extend_from_slice(&other[from..]);
+                    bytes.extend_from_slice(&donor[from..]);
                 }
                 _ => bytes.splice(at..at, [0xff; 9]).for_each(drop),
             }

@@ -1,4 +1,4 @@
-//! Authentication, streams and limits, over QUIC on loopback.
+//! Tests links over real QUIC on loopback: which certificates are accepted, how streams behave, and the limits on each peer.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -338,7 +338,7 @@ async fn one_address_cannot_hold_all_handshakes() {
     let (started, mut handshakes) = mpsc::channel(1);
     let mut stranger = JoinSet::new();
     for _ in 0..endpoint::HANDSHAKES_MAX {
-        // This relay has another address, proves it, and then drops the hub's packets.
+        // This UDP relay has another source address. It passes the address validation, and then drops the hub's packets.
         let front = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let back = UdpSocket::bind("127.0.0.2:0").await.unwrap();
         back.connect(&pair.hub.address).await.unwrap();
@@ -445,8 +445,8 @@ async fn one_certificate_cannot_take_all_links_subscriptions_or_snapshots() {
     let excess = connect(&pair.node).await;
     timeout(TIMEOUT, excess.closed()).await.unwrap();
     let name = node("eu", "gw-2");
-    let other = TestEndpoint::open(&pair.authority.issue(&name, CertKind::Member), &name);
-    let _link = connect(&other).await;
+    let second_node = TestEndpoint::open(&pair.authority.issue(&name, CertKind::Member), &name);
+    let _link = connect(&second_node).await;
     assert_eq!(*pair.hub.accept().await.peer(), name);
 }
 

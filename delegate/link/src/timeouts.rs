@@ -1,6 +1,7 @@
-//! The timeouts with which a path is chosen, and how they depend on each other.
+//! The timeouts of the search for a network path to another machine (`route/search.rs`), and how they depend on each other.
 //!
-//! They assume a round trip of up to 220 ms. The attempts of a new link start at these times:
+//! A search tries UDP, direct TCP and detours through third machines, each with a head start over the next. The values
+//! assume a round trip of up to 220 ms. The attempts of a new link start at these times:
 //!
 //! | attempt | normally | if the last link needed that path |
 //! |---|---|---|
@@ -9,8 +10,8 @@
 //! | first detour | `detour_delay` | `head_start` |
 //! | each further detour | `head_start` later | `head_start` later |
 //!
-//! All of them end at `handshake`. A direct TCP connection that starts at `head_start` fails at `head_start + hop`,
-//! which is earlier, so that the caller gets its error.
+//! All attempts end at `handshake`. A direct TCP connection that starts at `head_start` fails at `head_start + hop`. That
+//! is earlier than `handshake`, so the caller gets the connection's specific error instead of a general timeout.
 
 use std::time::Duration;
 
@@ -29,9 +30,11 @@ pub(crate) struct Timeouts {
     pub(crate) last_resort_delay: Duration,
     /// The limit for the one indirect attempt after a machine has refused a connection.
     pub(crate) after_refusal: Duration,
-    /// How long a connection through a sibling waits for a direct one that was started with it.
+    /// How long a connection through a sibling (another machine of the target's site) waits for a direct connection that
+    /// was started at the same time.
     pub(crate) sibling_wait: Duration,
-    /// How long the arbiter tries to replace a connection through a sibling. It is enough for two rounds of attempts.
+    /// How long a search for the arbiter's connections tries to replace a connection through a sibling. This is enough for
+    /// two rounds of attempts.
     pub(crate) sibling_replacement: Duration,
     /// A machine behind a load balancer counts as silent when it has not replied for this long.
     pub(crate) silence: Duration,
@@ -39,9 +42,10 @@ pub(crate) struct Timeouts {
     pub(crate) link_probe_interval: Duration,
     /// How often a connection of the arbiter on a detour tests the direct path.
     pub(crate) arbiter_probe_interval: Duration,
-    /// How long UDP is avoided at first. The time doubles, because each new attempt interrupts the link.
+    /// How long UDP is avoided after its flows have repeatedly fallen silent. The pause doubles each time, because each
+    /// failed return to UDP interrupts the link.
     pub(crate) udp_pause_min: Duration,
-    /// The limit of that doubling.
+    /// The longest time for which UDP is avoided.
     pub(crate) udp_pause_max: Duration,
     /// Lost UDP flows no longer count when UDP has worked for this long.
     pub(crate) udp_loss_expiry: Duration,

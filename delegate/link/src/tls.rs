@@ -1,8 +1,8 @@
-//! TLS 1.3 with mandatory client certificates.
+//! Builds the TLS configuration of links from the certificate files: TLS 1.3 with mandatory client certificates.
 //!
-//! Session resumption and 0-RTT are disabled, at the cost of one round trip per reconnect. rustls does not
-//! verify certificates on resumption, so a ticket would outlive an expired or revoked certificate. 0-RTT data
-//! could be replayed.
+//! Session resumption and 0-RTT are disabled, at the cost of one round trip per reconnect. rustls does not verify
+//! certificates on resumption, so a session ticket would outlive an expired or revoked certificate. 0-RTT data could be
+//! replayed.
 
 use std::{
     path::Path,
@@ -62,7 +62,8 @@ pub(crate) fn reloading(
 }
 
 impl LinkConfig {
-    /// Checks the files and returns what the certificate states. Fails if it does not name `me`.
+    /// Checks the certificate files, and returns the name and rights in the certificate. Fails if the certificate does not
+    /// name `me`.
     pub fn identity(&self, me: &NodeName) -> Result<NodeIdentity, TlsError> {
         Ok(read(self, me, &Arc::default())?.identity)
     }
@@ -130,7 +131,7 @@ fn client(
 ) -> Result<QuicClientConfig, rustls::Error> {
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        // The verifier adds checks to webpki's and removes none.
+        // The custom verifier runs all of webpki's checks and adds its own.
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
@@ -163,7 +164,7 @@ pub(crate) fn mismatch(key: &Path, cert: &Path, error: rustls::Error) -> TlsErro
         rustls::Error::InconsistentKeys(_) => {
             format!("is not the key of the certificate in {}", cert.display())
         }
-        other => other.to_string(),
+        error => error.to_string(),
     };
     let remedy = "use the key that the certificate was issued for";
     TlsError::new(key, problem, remedy)

@@ -1,4 +1,7 @@
-//! A byte stream inside a link. With it, a node that reaches the home's hub in any way also gets revocations.
+//! A tunnel: a byte stream that runs inside a stream of a link (a QUIC connection between nodes).
+//!
+//! A node uses a tunnel for its requests about the installation when it cannot reach the hub's TCP port. So any node that
+//! has a link to the home's hub, and can therefore serve clients, also receives revocations.
 
 use bytes::BytesMut;
 use meridian_runtime::connect::Stream;
@@ -26,7 +29,7 @@ pub(crate) fn open(
     };
     let receiving = async move {
         while let Ok(Some(frame)) = recv.frame().await {
-            // If this end has been dropped, its last bytes still have to be sent.
+            // Ignore the error. If the local end has been dropped, `sending` must keep running to deliver that end's last bytes.
             let _ = writer.write_all(&frame).await;
         }
     };

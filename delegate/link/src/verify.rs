@@ -1,4 +1,8 @@
-//! Wraps webpki's certificate verifiers to require a node name and to log each rejection.
+//! Verifies the certificates of a link's peers during the TLS handshake.
+//!
+//! The verifiers wrap webpki's. In addition to a valid chain, they require a node name in the certificate and an entry in
+//! the list of members. Removing a node from that list is how its certificate is revoked. Each rejection is logged with its
+//! reason.
 
 use std::{
     collections::BTreeSet,
@@ -41,7 +45,7 @@ impl Members {
         Ok(Self(Some((path.to_owned(), lines))))
     }
 
-    /// Reads the file again before it refuses a certificate, because its node may have just joined.
+    /// Whether the list contains `certificate`. Reads the file again before refusing, because the node may have just joined.
     pub(crate) fn admit(&self, certificate: &CertificateDer<'_>) -> bool {
         let Some((path, lines)) = &self.0 else {
             return true;
@@ -140,7 +144,7 @@ pub(crate) fn explain(error: &Error) -> String {
             "it is not for {}; only a machine of a site can be a hub",
             expected.to_str()
         ),
-        other => other.to_string(),
+        error => error.to_string(),
     }
 }
 

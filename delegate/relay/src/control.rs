@@ -1,6 +1,10 @@
-//! One end of a session: the control stream, heartbeats and topology updates.
+//! One end of a session between a node and its hub, or between a node and its region's delegate.
 //!
-//! Heartbeats are datagrams. On a stream, one lost packet would delay all later ones.
+//! A session starts with a hello and its reply on the control stream. Afterwards both ends send heartbeats, and send the
+//! topology record (the signed record that names the home) whenever it changes. [`ControlStream`] turns all of that into a
+//! sequence of [`ControlEvent`]s for the loops in `hub/server.rs` and `node/session.rs`.
+//!
+//! Heartbeats are QUIC datagrams. On a stream, one lost packet would delay all later heartbeats.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -32,7 +36,8 @@ pub(crate) struct ControlStream<'a> {
     peer_topology: Bytes,
     /// The last result of [`ControlStream::topology_unless_known`] that was not empty.
     offered_topology: Bytes,
-    /// Whether to echo the peer's topology records. The accepting end does this to confirm that it has them.
+    /// Whether to send the peer's own topology records back to it. The accepting end does this to confirm that it has
+    /// received them.
     echoes: bool,
     ticks: Interval,
     sent: u64,
@@ -42,9 +47,9 @@ pub(crate) struct ControlStream<'a> {
 pub(crate) enum ControlEvent {
     Message(ControlBody),
     Heartbeat(Heartbeat),
-    /// The peer has sent an authentic record with this epoch.
+    /// The peer has sent an authentic topology record with this epoch.
     PeerEpoch(Epoch),
-    /// The caller must send this message. [`ControlStream::next`] does not, because sending is not cancel-safe.
+    /// The caller must send this message. [`ControlStream::next`] does not send it, because sending is not cancel-safe.
     Outgoing(ControlBody),
     /// The caller must send a heartbeat.
     Tick,
@@ -107,10 +112,11 @@ impl<'a> ControlStream<'a> {
         self.send(ControlBody::Welcome(welcome)).await
     }
 
-    /// Returns this node's `own` record for a hello or its reply, or nothing once both ends have sent that same record.
+    /// Returns this node's `own` topology record for a hello or its reply, or empty bytes once both ends have sent that
+    /// same record.
     ///
-    /// The home's hub repeats its hello to each standby. The record would be nearly all of that traffic, and each
-    /// copy would have its signatures verified.
+    /// The home's hub repeats its hello to each standby site. The record would be nearly all of that traffic, and the
+    /// receiver would have to verify the signatures of each copy.
     pub(crate) fn topology_unless_known(&mut self, own: Bytes) -> Bytes {
         if own == self.offered_topology && own == self.peer_topology {
             return Bytes::new();
@@ -124,7 +130,7 @@ impl<'a> ControlStream<'a> {
         !self.peer_topology.is_empty()
     }
 
-    /// Verifies and stores a record from the peer. Returns its epoch if it is authentic.
+    /// Verifies and stores a topology record from the peer. Returns the record's epoch if the record is authentic.
     pub(crate) fn receive_topology(&mut self, bytes: &Bytes) -> Option<Epoch> {
         if bytes.is_empty() {
             return None;
@@ -168,11 +174,12 @@ impl<'a> ControlStream<'a> {
         }
     }
 
-    /// Sends a heartbeat. One that goes `to_hub` includes the position of this process's mirror or site.
+    /// Sends a heartbeat. If it goes `to_hub`, it includes the position of this process's mirror or standby cluster.
     pub(crate) fn send_heartbeat(&mut self, term: Term, to_hub: bool) {
         self.sent += 1;
-        let host = to_hub.then_some(&self.local.host);
-        // Read first: the position then includes what the site has released under an earlier subscription.
+        let host = if to_hub { Some(&self.local.host) } else { None };
+        // Read the history's id before the position. The position then includes every revision that this site has released
+        // under an earlier subscription.
         let history = self.local.relay().history();
         let standby = host.and_then(|host| host.site()?.position());
         let standby = standby.map(|position| StandbyPosition {
@@ -202,8 +209,8 @@ impl<'a> ControlStream<'a> {
     }
 }
 
-/// Returns an interval that does not make up for missed ticks. It has a phase of its own, so that a hub with many
-/// links does not serve all of them at the same moment.
+/// Returns an interval that does not make up for missed ticks. Each interval has its own phase, so that a hub with many
+/// links does not send all its heartbeats at the same moment.
 fn link_ticker(period: Duration) -> Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,4 +1,8 @@
-//! What the hub and the node of one process share, and how they reach the process's other components.
+//! [`Host`]: the state that the hub and the node of one process share, and their access to the process's other components.
+//!
+//! The links start first, because the replica, the mirror and the site depend on them. Those components are attached here
+//! afterwards, so that the links can serve snapshots and status from them. The host also keeps the newest topology record
+//! (the signed record that names the home), whichever link or component has received it.
 
 use std::sync::{
     Arc, OnceLock, Weak,
@@ -21,7 +25,7 @@ use crate::{
     wire::NeighbourAddress,
 };
 
-/// A node needs only one address of a running neighbour to find all others.
+/// The limit on queued addresses of neighbours. A node needs the address of only one running neighbour to find all others.
 const INTRODUCTIONS_MAX: usize = 64;
 
 /// The process in which a [`Node`](crate::Node) and possibly a [`Hub`](crate::Hub) run.
@@ -30,7 +34,7 @@ pub struct Host {
     /// The newest authentic topology record.
     topology: watch::Sender<Option<Topology>>,
     relays: Mutex<Vec<(Arc<Relay>, Arc<ReplicaSlot>)>>,
-    /// Nodes of the region that a hub has named, and that the process's node has not seen yet.
+    /// The addresses of the region's other nodes that a hub has reported. The process's node takes them from here.
     introductions: Mutex<Vec<NeighbourAddress>>,
     components: OnceLock<Components>,
     site: OnceLock<Weak<dyn SiteService>>,
@@ -86,11 +90,11 @@ impl Host {
             .inspect(|site| site.observe_epoch(self.newest_epoch()));
     }
 
-    /// Stores a verified record if it is the newest, and sends it to all peers.
+    /// Stores a verified topology record if it is the newest so far. The sessions then send it to all peers.
     pub fn observe_topology(&self, record: &Topology) {
         self.site()
             .inspect(|site| site.observe_epoch(record.epoch()));
-        // The relays need the epoch boundaries before any task reacts to the record.
+        // The relays must have the epoch boundaries before any task reacts to the record.
         for (relay, _) in &*self.relays.lock() {
             EpochStart::succession(record.bases()).for_each(|start| relay.add_epoch(start));
         }
@@ -118,7 +122,7 @@ impl Host {
         self.components()?.replica.replica()
     }
 
-    /// Notes that the process is shutting down, so that no hub makes it a delegate any more.
+    /// Records that the process is shutting down, so that no hub chooses it as a region's delegate any more.
     pub fn note_stopping(&self) {
         self.is_stopping.store(true, Relaxed);
     }
@@ -137,7 +141,7 @@ impl Host {
         self.relays.lock().push((relay, replica));
     }
 
-    /// The relay that was added first. In a hub's process that is the hub's.
+    /// The relay that was added first. In a hub's process, this is the hub's relay.
     pub(crate) fn first_relay(&self) -> Option<(Arc<Relay>, Arc<ReplicaSlot>)> {
         self.relays.lock().first().cloned()
     }

@@ -1,6 +1,15 @@
-//! The hub: reads the log from its cluster with a single watch, serves it to all regions, and carries their calls.
+//! The hub: the node next to the home cluster that serves the revision log to all regions, and carries their calls to etcd.
 //!
-//! It decides nothing about who may serve. It reads the [`HubState`] that its site publishes.
+//! [`Hub`] starts and connects these parts:
+//!
+//! - `pump` reads the log from etcd with a single watch, and fills the relay (the buffer of compressed batches).
+//! - `server` accepts the nodes' links, and runs their sessions and calls.
+//! - `registry` tracks the connected nodes, and assigns each region's delegate.
+//! - `spool` serves the database file to new standbys.
+//! - `sibling` carries requests between hubs.
+//!
+//! The hub does not decide whether it may serve. It follows the [`HubState`] that the `site` crate publishes. In
+//! synchronous mode the log is *gated*: clients get a revision only after the site has called [`Hub::release`].
 
 mod inherited;
 mod pump;
@@ -45,7 +54,7 @@ pub const SPOOL_DIR: &str = "/var/tmp";
 /// Settings for a [`Hub`].
 #[derive(Clone, Debug)]
 pub struct HubConfig {
-    /// The hub's name. Its certificate must match and have the hub right.
+    /// The hub's name. The certificate must have this name, and must permit the node to act as a hub.
     pub me: NodeName,
     /// The UDP address that nodes connect to.
     pub listen: SocketAddr,
@@ -53,17 +62,17 @@ pub struct HubConfig {
     pub link: LinkConfig,
     /// Bytes of compressed log to keep for subscribers that resume.
     pub window_bytes: usize,
-    /// Pairs of a node (`REGION/NAME`, `REGION/*` or `*`) and an etcd user (or `*`) that it may act for.
+    /// Pairs of a node (`REGION/NAME`, `REGION/*` or `*`) and an etcd user (or `*`) that the node may act for.
     pub certificate_users: Vec<(String, String)>,
 }
 
 /// What a hub gets from its site.
 pub struct HubSource {
-    /// Whether the hub serves. It turns nodes away while it does not.
+    /// Whether the hub may serve. While it may not, the hub declines the nodes that connect.
     pub state: watch::Receiver<HubState>,
     /// The hub's own cluster, for its revision and its database file.
     pub cluster: Arc<dyn Home>,
-    /// That cluster's log.
+    /// The log of the hub's own cluster.
     pub log: Arc<dyn Log>,
     /// Whether clients get a revision only after [`Hub::release`].
     pub is_gated: bool,
@@ -78,7 +87,7 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Opens the hub's port. The hub reads the log while it is the home. Nodes are accepted after [`Hub::serve`].
+    /// Opens the hub's port. The hub reads the log while its cluster is the home, but accepts nodes only after [`Hub::serve`].
     pub fn start(
         config: HubConfig,
         host: &Arc<Host>,
@@ -133,15 +142,16 @@ impl Hub {
         self.log.clone()
     }
 
-    /// Gives the log the record's cluster id and epoch from now on.
+    /// Labels the log with the cluster id and epoch of the topology `record` from now on.
     pub fn label_log(&self, record: &Topology) {
         self.local
             .relay()
             .set_hub_identity(ClusterId(record.cluster_id), record.epoch());
     }
 
-    /// Lets the log start with what `uplink` has received, for nodes that lag. Call it before the hub becomes the home of
-    /// `epoch`, because the uplink then empties its log.
+    /// Copies the batches that `uplink` has received from the previous hub, so that this hub can serve them to nodes that lag.
+    ///
+    /// Call this before the hub becomes the home of `epoch`, because the uplink then empties its log.
     pub fn inherit_log(&self, uplink: &Node, epoch: Epoch) {
         *self.pump.inherited.lock() = InheritedLog::copy(uplink.log_server(), epoch);
     }
@@ -176,14 +186,14 @@ impl Hub {
         self.local.relay().release(position);
     }
 
-    /// Takes back every [`Hub::release`], because the revision numbers may now belong to another history.
-    /// The random number `history` identifies that one.
+    /// Undoes every [`Hub::release`], because the same revision numbers may now belong to other commits. `history` is a
+    /// random id for the new history.
     pub fn withhold_log(&self, history: u64) {
         self.local.relay().withhold_all();
         self.local.relay().set_history(history);
     }
 
-    /// Changes [`HubSource::is_gated`]. A log that becomes gated has nothing released.
+    /// Changes [`HubSource::is_gated`]. When the log becomes gated, no revision counts as released.
     pub fn gate_log(&self, is_gated: bool) {
         self.local.relay().set_gated(is_gated);
     }
@@ -198,7 +208,7 @@ impl Hub {
         self.log.with_unreleased()
     }
 
-    /// Whether a log that ends at `position` has revisions that the log of `epoch` does not.
+    /// Whether a log that ends at `position` has revisions that the log of `epoch` lacks.
     pub fn has_diverged(&self, position: Position, epoch: Epoch) -> bool {
         self.local.relay().divergence(position, epoch).is_some()
     }
@@ -234,12 +244,12 @@ impl Hub {
         })
     }
 
-    /// Counts the nodes that reach this hub: those that it serves, and those without a hub that it turns away.
+    /// Counts the nodes that can reach this hub: the nodes that it serves, and the nodes without a hub that it declines.
     pub fn reach(&self) -> Reach {
         self.server.registry.lock().reach(&self.local.me.region)
     }
 
-    /// Counts the nodes without a hub that this hub has been turning away for at least `time`.
+    /// Counts the nodes without a hub that this hub has been declining for at least `time`.
     pub fn stranded(&self, time: Duration) -> Reach {
         self.server
             .registry

@@ -1,23 +1,43 @@
-//! Distributes the revision log between regions, and carries calls to the home. Both travel in the links of
-//! [`meridian_link`].
+//! Distributes etcd's revision log between regions, and carries calls to the *home*, the etcd cluster that accepts writes.
 //!
-//! A [`Hub`] runs next to the home cluster. It compresses the log once and sends it to one [`Node`] per region,
-//! the delegate, which relays the same bytes to the region's other nodes. Every node sends its calls directly to
-//! the hub. The `site` crate decides whether a hub serves.
+//! Every gateway needs every revision, but the WAN should carry the log only once per region. Both the log and the calls
+//! travel in the QUIC links of [`meridian_link`].
 //!
-//! Terms used in this crate, in addition to the glossaries in `docs/concepts.md` and `ARCHITECTURE.md`:
+//! # How it works
+//!
+//! 1. A [`Hub`] runs next to the home. It watches etcd once, compresses the revisions into batches, and keeps the recent
+//!    batches in memory.
+//! 2. Every [`Node`] opens a session with the hub. The hub assigns one node of each region as that region's *delegate*.
+//! 3. The delegate subscribes to the log at the hub, and relays the same bytes to the region's other nodes, its *members*.
+//!    A member whose delegate fails subscribes at the hub until the delegate works again or is replaced.
+//! 4. A node that starts, or that needs revisions which no source has any more, loads a snapshot and continues from there.
+//! 5. Every node sends its calls directly to the hub, which passes them to etcd.
+//!
+//! The `site` crate decides whether a hub may serve, and which revisions clients may see. This crate only enforces that.
+//!
+//! # What must never happen
+//!
+//! - A reader of the log sees a gap, or continues in a different history without an error.
+//! - A call with side effects is sent again after it may have reached etcd.
+//! - A client sees a revision before that revision is released.
+//! - A node receives keys that its certificate does not allow, or reads the log from a node with fewer rights.
+//!
+//! # Terms
 //!
 //! | term | meaning |
 //! |---|---|
+//! | site | A region with an etcd cluster, which is either the home or a standby |
 //! | lead, serve | A hub leads while its own cluster is the home. Only then does it serve the log and execute calls |
 //! | uplink | The [`Node`] in a hub's process, through which the hub forwards calls while it does not lead |
 //! | session | The control stream and the heartbeats between a node and its hub or delegate |
 //! | neighbour | Another node of the same region. Links between neighbours need no hub |
+//! | epoch | A number that increases each time the home moves to another site |
 //! | term | The sequence number of a delegate assignment. It is unrelated to Raft |
-//! | record | The topology record. In code that handles keys, a key with its value and metadata |
+//! | record | The signed topology record, which names the home and the epoch. In code that handles keys, a key with its value |
 //! | relay, window | A process's buffer of recent compressed log batches |
-//! | group | Consecutive batches that share a compression context. Decoding must start at the first |
+//! | group | Consecutive batches that share a compression context. Decoding must start at the group's first batch |
 //! | pump | The hub's task that watches the home and fills the relay |
+//! | released | A revision that clients may see. In synchronous mode, a standby must have stored the revision first |
 
 mod calls;
 mod control;

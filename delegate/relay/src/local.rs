@@ -1,4 +1,8 @@
-//! The state and services that hubs and other nodes have in common.
+//! [`LocalNode`]: the state and the services that a hub and an ordinary node have in common.
+//!
+//! Both have a QUIC endpoint and a buffer of the log, and both serve the log, snapshots and their status to peers. This
+//! module accepts a link's streams, serves those three kinds, and passes all other kinds to the hub's or the node's
+//! handler.
 
 use std::{
     sync::{
@@ -66,7 +70,7 @@ impl LocalNode {
         &self.server.relay
     }
 
-    /// The encoded topology record, or nothing.
+    /// The encoded topology record, or empty bytes if this process has no record.
     pub(crate) fn topology_bytes(&self) -> Bytes {
         let bytes = self.host.topology().as_ref().map(Topology::to_bytes);
         bytes.unwrap_or_default().into()
@@ -89,7 +93,8 @@ impl LocalNode {
             let kind = accepted.0;
             let link = link.clone();
             let serving = match kind {
-                // The responses to these requests can contain any key. Dropping the stream rejects it.
+                // The responses to these requests can contain any key, so a peer that is restricted to key prefixes may
+                // not make them. Dropping the stream rejects the request.
                 StreamKind::Status | StreamKind::StatusAll | StreamKind::Spool
                     if link.peer_identity().scope.is_restricted() =>
                 {
@@ -101,7 +106,8 @@ impl LocalNode {
                 }
                 _ => handler(accepted).boxed(),
             };
-            // Clients cause the other kinds, so they must not delay these.
+            // Replication runs on other threads than the remaining kinds of streams. Those carry the work of clients,
+            // which must not delay replication.
             let is_replication = matches!(
                 kind,
                 StreamKind::Control
@@ -184,8 +190,11 @@ impl LocalNode {
             lan_out_bytes: lan.sent,
             raw_bytes: log.raw_bytes,
             coded_bytes: log.coded_bytes,
-            compression_ratio: (log.coded_bytes > 0)
-                .then(|| log.raw_bytes as f64 / log.coded_bytes as f64),
+            compression_ratio: if log.coded_bytes > 0 {
+                Some(log.raw_bytes as f64 / log.coded_bytes as f64)
+            } else {
+                None
+            },
             subscribers: self.server.subscribers.load(Ordering::Relaxed),
             window_bytes: log.bytes as u64,
             window_first: log.first.map(Revision::get),

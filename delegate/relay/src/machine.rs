@@ -1,9 +1,13 @@
-//! State machines that choose each region's delegate ([`assign`]), a node's hub ([`hubs`]) and a node's log
-//! source ([`source`]).
+//! The state machines that decide how the log travels from the home's hub to every node.
 //!
-//! They take events and the time since startup, and return commands. They do no I/O and are deterministic.
+//! - [`assign`] runs at the hub. It chooses each region's *delegate*, the node that receives the log over the WAN and relays it.
+//! - [`hubs`] runs at each node, and chooses the hub to connect to.
+//! - [`source`] runs at each node, and chooses whether to read the log from the hub or from the delegate.
+//! - [`neighbours`] chooses the nodes of the same region to keep a link to.
 //!
-//! Together they recover from any single fault within 2 s, at an RTT of up to 220 ms. All times are in ms:
+//! The first three take events and the time since startup, and return commands. They do no I/O and are deterministic, so a
+//! seeded simulation runs the same code. Together they recover from any single fault within 2 s, at an RTT of up to 220 ms.
+//! All times in this table are in ms:
 //!
 //! | fault | detect | reassign or redial | subscribe | total |
 //! |---|---|---|---|---|
@@ -29,10 +33,10 @@ use meridian_link::NodeName;
 /// The interval at which drivers send `Tick` events.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
 
-/// Three heartbeats fit into the shortest timeout.
+/// The interval between heartbeats. Three heartbeats fit into the shortest timeout.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Orders the assignments of one hub.
+/// The sequence number of a delegate assignment. It orders the assignments of one hub, and is unrelated to Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Term(u64);
 

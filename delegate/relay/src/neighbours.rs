@@ -1,7 +1,12 @@
-//! Links between the nodes of a region, which depend on no hub (decision 0025).
+//! Keeps links between the nodes of one region (*neighbours*), so that the region can work without a hub (decision 0025).
 //!
-//! Both ends of a link send their [`NeighbourState`] twice a second, with the addresses that are new to the peer.
-//! A link also carries a [`NeighbourChannel`], and snapshots for a node that starts.
+//! 1. `machine/neighbours.rs` chooses the nodes to link to. This module dials them, and closes the links that neither end wants.
+//! 2. Both ends of a link send their [`NeighbourState`] twice a second. That message is the heartbeat, and carries the
+//!    addresses that are new to the peer.
+//! 3. If both ends accept channels, the link also carries a [`NeighbourChannel`] for other components.
+//!
+//! A node that starts can copy a neighbour's replica over such a link. A neighbour with fewer rights than this node must
+//! never be a source of data, nor of other nodes' addresses.
 
 use std::{
     cmp::Reverse,
@@ -34,10 +39,10 @@ use crate::{
 const PLAN_INTERVAL: Duration = Duration::from_millis(200);
 const STATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A link is closed after five missing states, plus the failure grace.
+/// A link is closed after five missed state messages, plus the configured `failure_grace`.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Allows for one lost packet, which QUIC repeats after a second.
+/// The timeout of a dial. It allows for one lost packet, which QUIC retransmits after a second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const DIALS_MAX: usize = 32;
 
@@ -46,10 +51,11 @@ const REDIAL_DELAY_MIN: Duration = Duration::from_millis(500);
 const REDIAL_DELAY_MAX: Duration = Duration::from_secs(10);
 const REDIAL_DIVISOR: u32 = 30;
 
-/// A link that neither end wants stays open until it has this age, so that they can exchange addresses.
+/// A link that neither end wants stays open until it has this age, so that the two ends can exchange addresses.
 const UNWANTED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node normally has about ten. The limit applies separately to peers with fewer rights than this node.
+/// The limit on links to neighbours. A node normally has about ten. Peers with fewer rights than this node have a separate
+/// limit of the same size.
 const LINKS_MAX: usize = 64;
 
 /// Messages in each queue of a channel: at most 8 MiB.
@@ -88,7 +94,7 @@ struct Neighbour {
     opened: Instant,
     /// Whether the node with the lower name has dialled. That link is kept if both dial at once.
     is_preferred: bool,
-    /// Whether the peer may read every key that this node may.
+    /// Whether the peer may read every key that this node may read.
     is_trusted: bool,
     is_wanted: bool,
     /// The peer's last state.
@@ -121,27 +127,30 @@ impl Neighbours {
         }
     }
 
-    /// Returns `None` after the first call.
+    /// Starts to accept channels, and returns the receiver on which they arrive. Returns `None` after the first call.
     pub(crate) fn take_channels(&self) -> Option<mpsc::Receiver<NeighbourChannel>> {
         let (sender, receiver) = mpsc::channel(LINKS_MAX);
         let channels = &mut self.state.lock().channels;
-        channels.is_none().then(|| {
-            *channels = Some(sender);
-            receiver
-        })
+        if channels.is_some() {
+            return None;
+        }
+        *channels = Some(sender);
+        Some(receiver)
     }
 
     pub(crate) fn set_has_hub(&self, has_hub: bool) {
         self.state.lock().has_hub = has_hub;
     }
 
-    /// Notes whether the hub refuses this node because another has its name. Its links would replace the other's,
-    /// so it then keeps none.
+    /// Records whether the hub refuses this node because another running node has the same name. A duplicate keeps no links
+    /// to neighbours, because its links would replace those of the other node.
     pub(crate) fn set_duplicate(&self, is_duplicate: bool) {
         let mut state = self.state.lock();
         state.is_duplicate = is_duplicate;
-        for peer in state.links.values().filter(|_| is_duplicate) {
-            peer.link.close("another node has this node's name");
+        if is_duplicate {
+            for peer in state.links.values() {
+                peer.link.close("another node has this node's name");
+            }
         }
     }
 
@@ -178,16 +187,20 @@ impl Neighbours {
             .values()
             .filter_map(|peer| {
                 let at = peer.reported.replica?;
-                me.may_follow(peer.link.peer_identity())
-                    .then_some((Reverse((at.epoch, at.revision)), &peer.link))
+                if !me.may_follow(peer.link.peer_identity()) {
+                    return None;
+                }
+                Some((Reverse((at.epoch, at.revision)), &peer.link))
             })
             .collect();
         usable.sort_by_key(|(at, _)| *at);
         usable.into_iter().map(|(_, link)| link.clone()).collect()
     }
 
-    /// Keeps the wanted links open. Also dials `seeds` while there is no hub to name other nodes. `serve` handles
-    /// the streams of a link until its guard is dropped.
+    /// Keeps the wanted links open. Never returns.
+    ///
+    /// While there is no hub to supply the addresses of other nodes, this also dials `seeds`. `serve` handles the streams
+    /// of a link until the guard that it returns is dropped.
     pub(crate) async fn run(
         self: Arc<Self>,
         seeds: Vec<String>,
@@ -274,11 +287,12 @@ impl Neighbours {
             .into_values()
             .filter(|entry| !links.contains_key(&entry.name))
             .map(|entry| &entry.address);
-        let seeds = seeds.iter().filter(|_| !state.has_hub);
+        let seeds: &[String] = if state.has_hub { &[] } else { seeds };
         missing.chain(seeds).cloned().collect()
     }
 
-    /// Returns a link to whichever other node of the region has `address`, unless there is one already.
+    /// Dials whichever other node of the region has `address`. Returns `None` if the dial fails, or this node already has a
+    /// link to that node.
     async fn dial(&self, address: &str) -> Option<(Link, SendStream, RecvStream)> {
         let link = self.local.endpoint.connect_any(address).await.ok()?;
         if !self.is_neighbour(&link) || self.state.lock().links.contains_key(&link.peer().name) {
@@ -295,7 +309,7 @@ impl Neighbours {
             && !self.is_duplicate()
     }
 
-    /// Serves a stream that a neighbour has opened. Returning rejects it.
+    /// Serves a stream that a neighbour has opened. An early return drops the stream, which rejects it.
     pub(crate) async fn serve(&self, link: &Link, (kind, send, mut recv): AcceptedStream) {
         if !self.is_neighbour(link) {
             return;
@@ -409,8 +423,11 @@ impl Neighbours {
                 {
                     tracing::info!(node = %link.peer(), "neighbour connected");
                 }
-                // A peer with fewer rights speaks only for itself.
-                others.retain(|_| peer.is_trusted);
+                // Accept the addresses of third nodes only from a trusted peer. A peer with fewer rights may report only
+                // its own address.
+                if !peer.is_trusted {
+                    others.clear();
+                }
             });
             {
                 let now = unix_ms();
@@ -419,18 +436,18 @@ impl Neighbours {
                     state.directory.merge(now, entry);
                 }
             }
-            // Limits the work that a peer can cause.
+            // This pause limits the work that a peer can cause by sending states too often.
             sleep(STATE_INTERVAL / 10).await;
         }
     }
 
-    /// Where new channels go, if this node may have any and still accepts them.
+    /// Returns the queue for new channels, if this node may access all keys and still accepts channels.
     fn channels(&self, state: &State) -> Option<mpsc::Sender<NeighbourChannel>> {
         let is_restricted = self.local.endpoint.identity().scope.is_restricted();
         (state.channels.clone()).filter(|channels| !is_restricted && !channels.is_closed())
     }
 
-    /// Keeps a channel open on a link that this node has dialled, while both ends accept one.
+    /// Keeps a channel open on a link that this node has dialled, while both ends accept channels.
     async fn open_channels(&self, link: &Link) -> Result<Infallible, StreamError> {
         let accepts = |peer: &mut Neighbour| Some(peer.reported.own.as_ref()?.has_channels);
         loop {
@@ -447,10 +464,12 @@ impl Neighbours {
 
     async fn run_channel(&self, link: &Link, mut send: SendStream, mut recv: RecvStream) {
         let channels = self.channels(&self.state.lock());
-        let Some(channels) = channels.filter(|_| !link.peer_identity().scope.is_restricted())
-        else {
+        let Some(channels) = channels else {
             return;
         };
+        if link.peer_identity().scope.is_restricted() {
+            return;
+        }
         let (outgoing, mut to_send) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let (received, incoming) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let channel = NeighbourChannel {
@@ -472,7 +491,7 @@ impl Neighbours {
             {}
         };
         tokio::select! {
-            // Sends the queued messages before a dropped channel ends.
+            // Poll `sending` first, so that the queued messages are sent before a dropped channel ends.
             biased;
             _ = sending => {}
             () = receiving => {}

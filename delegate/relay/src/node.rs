@@ -1,4 +1,13 @@
-//! A node behind a hub. It receives the log, relays it while it is the delegate, and sends calls to the hub.
+//! [`Node`]: a process's connection to the home through a hub. It receives the log, and sends calls to the hub.
+//!
+//! The node provides a `Log` and a `Home` to the gateway and the mirror of its process. While the hub has chosen the node
+//! as its region's *delegate*, the node also relays the log to the region's other nodes. The parts are:
+//!
+//! - `driver` makes all decisions, with the state machines that choose a hub and a log source.
+//! - `session` and `subscription` are the tasks that talk to peers, and report events to the driver.
+//! - `snapshot` and `history` fetch data that the log no longer has.
+//! - `vouches` lets a standby's region release revisions to clients without waiting for the home.
+//! - `rtt` measures the round-trip time to other regions.
 
 mod driver;
 mod history;
@@ -38,17 +47,18 @@ use crate::{
 
 pub use self::rtt::{RttMonitor, RttTarget};
 
-/// Short, because the status page waits this long for every hub that is down.
+/// The timeout for dialling a hub to get its status. It is short, because the status page waits this long for every hub
+/// that is down.
 const STATUS_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings for a [`Node`].
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The node's name. Its certificate must match.
+    /// The node's name. The certificate must have this name.
     pub me: NodeName,
     /// The hubs (`host:port`), in order of preference.
     pub hubs: Vec<String>,
-    /// The UDP address on which the node serves its region. Without one, it only dials.
+    /// The UDP address on which the node serves its region. Without this address, the node only dials.
     pub listen: Option<SocketAddr>,
     /// The `host:port` that other nodes connect to. Defaults to the bound address.
     pub advertise: Option<String>,
@@ -72,8 +82,10 @@ impl Node {
         Self::open(config, &host, None, tasks)
     }
 
-    /// Starts the uplink of the hub in this process, whose state is `hub`. The node does not connect to that hub.
-    /// While the hub leads, calls do not wait for a link to another one.
+    /// Starts the *uplink* of the hub in this process: the node through which that hub follows the home while it does not lead.
+    ///
+    /// `hub` is that hub's state. The uplink never connects to its own hub. While the own hub leads, calls do not wait for
+    /// a link to another hub.
     pub fn start_uplink(
         config: NodeConfig,
         host: &Arc<Host>,
@@ -119,8 +131,8 @@ impl Node {
         })
     }
 
-    /// Starts to keep links to other nodes of the region. The hubs name them. While no hub is reachable, the node
-    /// also dials `seeds` (`host:port`).
+    /// Starts to keep links to other nodes of the region. The hubs supply their addresses. While no hub is reachable, the
+    /// node also dials `seeds` (`host:port`).
     pub fn link_neighbours(&self, seeds: Vec<String>) {
         let state = self.state.clone();
         let serve = move |link: &_| session::serve_in_background(&state, link);
@@ -128,8 +140,10 @@ impl Node {
         task::spawn_permanent(&self.state.local.tasks, "neighbours", linking);
     }
 
-    /// Returns the channels to neighbours that have also taken theirs, as they open. Only nodes that may access
-    /// all keys get any. Returns `None` after the first call.
+    /// Returns a receiver that yields a channel to each neighbour, as the channels open.
+    ///
+    /// A channel opens only if both nodes have called this method, and both may access all keys. Returns `None` after the
+    /// first call.
     pub fn take_neighbour_channels(&self) -> Option<mpsc::Receiver<NeighbourChannel>> {
         self.state.neighbours.take_channels()
     }
@@ -196,8 +210,11 @@ impl Node {
         self.state.reported.lock().gateways.clone()
     }
 
-    /// Sends the mirror's position within 10 ms, or at once in synchronous mode, instead of with the next
-    /// heartbeat. Releases what the site has stored, as far as the home has vouched for it.
+    /// Reports that the mirror has stored more revisions.
+    ///
+    /// The node sends the mirror's position to the hub within 10 ms, or at once in synchronous mode, instead of with the
+    /// next heartbeat. It also releases the stored revisions to this region's clients, as far as the home has vouched for
+    /// them.
     pub fn mirror_advanced(&self) {
         let local = &self.state.local;
         let stored = || local.host.site()?.position().filter(|at| at.is_usable);
@@ -248,7 +265,7 @@ impl Node {
             .await
             .ok()?
             .ok()?;
-        // A document fills more than the first congestion window of a new link.
+        // Allow two extra round trips, because a status document is larger than the first congestion window of a new link.
         let document = fetch_status(link.clone(), STATUS_TIMEOUT + link.rtt() * 2).await;
         link.close("status received");
         Some(document)

@@ -1,4 +1,7 @@
-//! A hub client for commands and repairs.
+//! [`PeerClient`]: a lightweight client of the hubs, for CLI commands and for the repair of a site.
+//!
+//! Unlike a `Node`, the client does not follow the log. It sends calls to the home through a hub, and downloads the home's
+//! database file from the hub.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,12 +30,12 @@ use crate::{
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Enough to try 25 hubs that do not respond.
+/// How long a download tries to reach a hub. This is enough to try 25 hubs that do not respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes calls through a hub and downloads the home's database. Connects on demand.
 ///
-/// It opens no session, so it can share a certificate with a running node without replacing that node at the hub.
+/// The client opens no session, so it can share a certificate with a running node without replacing that node at the hub.
 pub struct PeerClient {
     endpoint: Endpoint,
     hubs: Vec<String>,
@@ -60,8 +63,8 @@ impl PeerClient {
         LinkHome::new(self.clone(), tasks)
     }
 
-    /// Connects once to the hub at `address`. Returns its name and the status of its nodes, which is empty if
-    /// the hub accepts the link but not the request.
+    /// Connects once to the hub at `address`. Returns the hub's name and the status of its nodes. The list is empty if the
+    /// hub accepts the link but not the request.
     pub async fn probe(&self, address: &str) -> Result<(NodeName, Vec<NodeDocument>), String> {
         let link = self
             .endpoint
@@ -69,7 +72,7 @@ impl PeerClient {
             .await
             .map_err(|error| error.to_string())?;
         let nodes = StreamError::within(CONNECT_TIMEOUT, fetch_documents(&link)).await;
-        // The rejection of our certificate arrives after the handshake.
+        // If the hub rejects this client's certificate, the link closes only after the handshake has succeeded.
         if link.is_closed() {
             return Err(link.closed().await.to_string());
         }

@@ -1,4 +1,13 @@
-//! Decodes the relay's window for local readers. Older revisions come from the log's origin.
+//! [`RelayLog`]: the `Log` from which this process's replica and mirror read decoded commits.
+//!
+//! The relay keeps a *window* of recent compressed batches. A reader gets each revision from one of two places:
+//!
+//! - If the window has the revision, the reader decodes the batch, or takes the commits from the relay's cache.
+//! - If the revision is older, the reader streams history from the [`LogOrigin`] until it reaches the window.
+//!
+//! A reader must never continue in a different history. When the cluster has changed, the log was discarded, or a new epoch
+//! has diverged, the reader returns an error instead. It also holds back unreleased revisions (those that clients may not
+//! see yet), unless it was created for a site's mirror or hub with `with_unreleased`.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
@@ -71,7 +80,7 @@ impl RelayLog {
         }
     }
 
-    /// Also delivers the revisions that clients may not see yet.
+    /// Returns a log that also delivers the revisions that clients may not see yet.
     pub(crate) fn with_unreleased(&self) -> Self {
         Self {
             reads_unreleased: true,
@@ -134,7 +143,7 @@ struct Reader {
     cluster_id: ClusterId,
     /// [`Relay::discards`] when this reader started.
     discards: u64,
-    /// [`Relay::retractions`] at the same time.
+    /// [`Relay::retractions`] when this reader started.
     retractions: u64,
     /// The epoch of the revisions delivered so far, if known.
     epoch: Option<Epoch>,
@@ -239,7 +248,11 @@ impl Reader {
             None => {
                 // A hub always reads its own cluster's log, which cannot diverge from itself.
                 let is_hub = self.relay.hub_identity().is_some();
-                self.epoch = (!is_hub).then_some(now.max(position.epoch));
+                self.epoch = if is_hub {
+                    None
+                } else {
+                    Some(now.max(position.epoch))
+                };
                 Ok(())
             }
             Some(Revision::ZERO) => Err(NEEDS_SNAPSHOT),
@@ -256,7 +269,7 @@ impl Reader {
         }
     }
 
-    /// Returns `None` at the end of the window.
+    /// Decodes the next batches of the window. Returns `None` at the end of the window.
     fn read_window(&mut self) -> Result<Option<Vec<Commit>>, LogError> {
         let ReadSource::Window { cursor, decoder } = &mut self.source else {
             return Ok(None);
@@ -301,7 +314,9 @@ impl Reader {
     /// Takes the pending commits that may be delivered, if there are any.
     fn take_released(&mut self) -> Option<Vec<Commit>> {
         let mut count = self.pending.len();
-        if let Some(released) = self.relay.released().filter(|_| !self.reads_unreleased) {
+        if !self.reads_unreleased
+            && let Some(released) = self.relay.released()
+        {
             // If the relay was reset, the released revision numbers may now refer to different commits.
             // Discard the pending commits and read them again.
             if self.relay.generation() != self.pending_generation {
@@ -312,7 +327,7 @@ impl Reader {
                 .pending
                 .partition_point(|commit| commit.revision <= released);
         }
-        // The consumer checks for gaps.
+        // There is no check for gaps here, because the consumer of the log checks for them.
         self.next_revision = self.pending[..count].last()?.revision.next();
         self.switch_to_window();
         let rest = self.pending.split_off(count);

@@ -1,9 +1,16 @@
-//! A process's window of compressed log batches, shared by its replica, its mirror and its subscribers.
+//! The relay: a process's *window* of recent compressed log batches, shared by its replica, its mirror and its subscribers.
 //!
-//! Batches are stored exactly as they arrived. A reader holds only a cursor, so a slow reader never blocks
-//! others.
+//! One task writes: at a hub the task that watches etcd, and at other nodes the log subscription. Batches are stored
+//! exactly as they arrived, and the oldest batches are evicted. A reader holds only a cursor, so a slow reader never blocks
+//! the others. Consecutive batches form a compression *group*, and decoding must start at the first batch of a group.
 //!
-//! In synchronous mode the relay of a site is *gated*: it also contains revisions that clients may not see yet.
+//! Two rules keep readers safe:
+//!
+//! - **A cursor never crosses a reset.** After a reset, the same revision numbers may belong to other commits. Each reset
+//!   therefore starts a new [`Generation`], and cursors of earlier generations fail.
+//! - **Clients see only released revisions.** In synchronous mode the relay of a site is *gated*: it also contains
+//!   revisions that no standby has stored yet. The relay records the last released revision, and its readers must respect
+//!   that limit.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -24,7 +31,7 @@ pub(crate) const READABLE_BYTES_MAX: u64 = if cfg!(test) {
     RAW_BYTES_MAX as u64
 };
 
-/// The log cannot continue, and no compaction revision is known.
+/// The error that makes a reader load a snapshot when the log cannot continue and no compaction revision is known.
 pub(crate) const NEEDS_SNAPSHOT: LogError = LogError::Compacted {
     compacted: Revision::ZERO,
 };
@@ -33,12 +40,12 @@ pub(crate) fn unavailable(error: impl ToString) -> LogError {
     LogError::Unavailable(error.to_string())
 }
 
-/// Group ids are random, so that they differ between hubs, restarts and epochs.
+/// Returns an encoder with a random group id, so that the ids differ between hubs, restarts and epochs.
 pub(crate) fn new_encoder(epoch: Epoch) -> Encoder {
     Encoder::new(EncoderConfig::new(epoch), GroupId::new(fastrand::u64(..)))
 }
 
-/// The id of the cluster that a log comes from. Zero is unknown and matches any id.
+/// The id of the cluster that a log comes from. Zero means unknown, and matches any id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterId(pub(crate) u64);
 
@@ -95,7 +102,7 @@ struct State {
     released: Option<Revision>,
     /// The regions whose hubs get unreleased revisions. `None` at a delegate, which relays everything.
     unreleased_to: Option<Vec<String>>,
-    /// See [`Relay::visible`]. A hub's subscribers get the same history.
+    /// See [`Relay::visible`]. A hub sends its history id to its subscribers, so they have the same id.
     visible: Option<(u64, Arc<Watermark>)>,
 }
 
@@ -134,24 +141,34 @@ impl Relay {
         })
     }
 
-    /// A relay that becomes gated starts with nothing released.
+    /// Sets whether revisions need a release before clients may see them. When the relay becomes gated, no revision counts
+    /// as released.
     pub(crate) fn set_gated(&self, is_gated: bool) {
         let mut state = self.state.lock();
-        state.released = is_gated.then(|| state.released.unwrap_or_default());
+        state.released = if is_gated {
+            Some(state.released.unwrap_or_default())
+        } else {
+            None
+        };
         drop(state);
         self.wake();
     }
 
+    /// Makes all revisions of a gated relay unreleased again.
     pub(crate) fn withhold_all(&self) {
         let mut state = self.state.lock();
         state.released = state.released.and(Some(Revision::ZERO));
     }
 
-    /// Sets the [history](crate::wire::GatedChunk::history) of the batches that follow.
+    /// Sets the [history id](crate::wire::GatedChunk::history) of the batches that follow. Zero means unknown.
     pub(crate) fn set_history(&self, history: u64) {
         let mut state = self.state.lock();
         if state.history() != history {
-            state.visible = (history != 0).then(|| (history, Arc::default()));
+            state.visible = if history == 0 {
+                None
+            } else {
+                Some((history, Arc::default()))
+            };
             drop(state);
             self.wake();
         }
@@ -161,12 +178,13 @@ impl Relay {
         self.state.lock().history()
     }
 
-    /// The log's history if it is known, and the last revision of that history which clients may see.
+    /// Returns the id of the log's history if it is known, and a watermark with the last revision of that history which
+    /// clients may see.
     pub(crate) fn visible(&self) -> Option<(u64, Arc<Watermark>)> {
         self.state.lock().visible.clone()
     }
 
-    /// Lets clients see the log up to `position`, if that is in the log's epoch.
+    /// Lets clients see the log up to `position`. Does nothing if `position` is in another epoch than the log.
     pub(crate) fn release(&self, position: Position) {
         let mut state = self.state.lock();
         let Some(at) = state
@@ -194,6 +212,7 @@ impl Relay {
         self.state.lock().released
     }
 
+    /// Whether clients may not see `revision` yet.
     pub(crate) fn withholds(&self, revision: Revision) -> bool {
         self.released().is_some_and(|released| released < revision)
     }
@@ -238,8 +257,10 @@ impl Relay {
         });
     }
 
-    /// Like [`Relay::reset_to`] with `end`, but refills the window with as many of `batches` as belong to the log up to
-    /// `end`. The window then continues after those, unless more than `lag_max` revisions remain until `end`.
+    /// Resets the window, and refills it with as many of `batches` as belong to the log up to `end`.
+    ///
+    /// The window then continues after those batches. If more than `lag_max` revisions remain between them and `end`, the
+    /// window starts empty at `end` instead.
     pub(crate) fn reset_to_batches(
         &self,
         cluster_id: ClusterId,
@@ -267,12 +288,15 @@ impl Relay {
         });
     }
 
+    /// Records where an epoch starts. If the window's epoch was only a guess, the window moves to the newer of the two epochs.
     pub(crate) fn add_epoch(&self, start: EpochStart) {
         let epoch = start.epoch;
         let mut state = self.state.lock();
         state.window.add_epoch(start);
         state.newest_epoch = state.newest_epoch.max(epoch);
-        if let Some(at) = state.window.position().filter(|_| state.epoch_is_assumed) {
+        if state.epoch_is_assumed
+            && let Some(at) = state.window.position()
+        {
             let epoch = at.epoch.max(epoch);
             state.window.reset_to(Position { epoch, ..at });
         }
@@ -372,7 +396,8 @@ impl Relay {
         let state = self.state.lock();
         let at = state.window.position()?;
         let revision = state.released?.max(state.window.first()?.previous());
-        (revision < at.revision).then_some(Position { revision, ..at })
+        let has_unreleased = revision < at.revision;
+        has_unreleased.then_some(Position { revision, ..at })
     }
 
     /// Like [`Relay::reset_to`], but also fails the readers of unreleased revisions.
@@ -421,7 +446,7 @@ impl Relay {
         Ok(pushed)
     }
 
-    /// The position of the last revision, if there is one.
+    /// The position of the last revision, or `None` if the window has no position yet.
     pub(crate) fn at(&self) -> Option<Position> {
         self.state.lock().window.position()
     }
@@ -506,14 +531,17 @@ impl Relay {
         let state = self.state.lock();
         let cursor = state.window.seek(from, Some(last_group?)).ok()?;
         let group_start = state.window.seek(from, None).ok()?;
-        (cursor != group_start).then_some(ReadCursor {
+        if cursor == group_start {
+            return None;
+        }
+        Some(ReadCursor {
             generation: state.generation,
             cursor,
         })
     }
 
-    /// If `from` is the next revision, returns a cursor at the end and asks the pump to start a new group
-    /// there.
+    /// If `from` is the next revision, returns a cursor at the end of the window. Also asks the hub's encoder to start a
+    /// new compression group there, so that the new reader needs no earlier batches.
     pub(crate) fn join_at_end(&self, from: Revision) -> Option<ReadCursor> {
         let mut state = self.state.lock();
         if state.window.position()?.revision.next() != from {
@@ -549,18 +577,22 @@ impl Relay {
     /// Returns the cached commits of the batch that starts at `first`.
     pub(crate) fn cached(&self, generation: Generation, first: Revision) -> Option<Arc<[Commit]>> {
         let state = self.state.lock();
-        (state.generation == generation).then(|| state.cache.get(first))?
+        if state.generation != generation {
+            return None;
+        }
+        state.cache.get(first)
     }
 
-    /// Frees the cached commits that were released over [`CACHE_TIME`] ago. Never returns.
+    /// Frees the cached commits that were released more than [`CACHE_TIME`] ago. Never returns.
     ///
-    /// Readers take commits from the cache at once. After a burst and its compaction, nothing else refers to them.
+    /// Readers that keep up take commits from the cache at once. Without this task, the cache would keep the commits of a
+    /// burst in memory after the replica has compacted them.
     pub(crate) async fn expire_cache(self: Arc<Self>) {
         let mut earlier = Revision::ZERO;
         loop {
             tick(CACHE_TIME).await;
             let released = self.released_at().unwrap_or_default().revision;
-            // A reset may have moved the log back meanwhile.
+            // Take the lower of the two revisions, because a reset may have moved the log back meanwhile.
             self.state.lock().cache.evict_through(earlier.min(released));
             earlier = released;
         }
@@ -575,7 +607,7 @@ impl Relay {
     }
 }
 
-/// Additional room in a relay's window, for as long as this exists.
+/// Raises the size limit of a relay's window until this value is dropped.
 pub(crate) struct WindowReserve {
     relay: Arc<Relay>,
     bytes: usize,
@@ -617,7 +649,7 @@ impl State {
 /// Enough for 16,000 revisions of 1 KiB, or one second of a busy log. The replica shares most of this memory.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// A reader that lags by more than this time decodes the batches.
+/// How long released commits stay in the cache. A reader that lags by more than this time has to decode the batches.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// Recent uncompressed batches, so that a hub's replica need not decode what the hub has just encoded.

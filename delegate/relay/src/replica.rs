@@ -1,4 +1,8 @@
-//! Access to the process's replica, from which snapshots and history are served.
+//! Gives the links access to the process's replica (its in-memory copy of the keyspace), to serve snapshots and history from it.
+//!
+//! The gateway's engine owns the replica, and provides it as a [`ReplicaSource`]. When the log turns out to have diverged,
+//! the replica is wrong until its owner notices. `ReplicaSlot` hides the replica during that time, so that no other node
+//! copies it.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -21,13 +25,14 @@ pub trait ReplicaSource: Send + Sync + 'static {
     /// The replica's epoch, if known.
     fn epoch(&self) -> Option<Epoch>;
 
-    /// The replica's latest write. A log source that lacks it has a different history.
+    /// The replica's latest write. A log source that lacks this write has a different history.
     fn last_write(&self) -> Option<Fingerprint>;
 
     /// Discards the replica because it belongs to a different history from the home's.
     fn discard(&self);
 
-    /// What the owner knows about the home, for a node that copies the replica.
+    /// The owner's information about the home, such as staleness and authentication. A node that copies the replica adopts
+    /// this information.
     fn provenance(&self) -> Option<Provenance> {
         None
     }
@@ -49,7 +54,7 @@ pub(crate) struct ReplicaSlot {
 #[derive(Default)]
 struct InvalidReplica {
     replica: Weak<SharedKeyspace>,
-    /// It is valid again once it has been rolled back and has reached this epoch.
+    /// The replica is valid again once it has been rolled back and has reached this epoch.
     until: Option<Epoch>,
 }
 
@@ -67,7 +72,10 @@ impl ReplicaSlot {
         let invalidated = self.invalidated.lock();
         let is_invalid = std::ptr::eq(invalidated.replica.as_ptr(), Arc::as_ptr(&replica));
         let is_rolled_back = invalidated.until.is_some() && epoch >= invalidated.until;
-        (!is_invalid || is_rolled_back).then_some(replica)
+        if is_invalid && !is_rolled_back {
+            return None;
+        }
+        Some(replica)
     }
 
     /// The replica's latest write, if the replica is valid and belongs to `epoch`.
@@ -78,7 +86,10 @@ impl ReplicaSlot {
 
     /// The replica, if it is valid and belongs to `epoch`.
     pub(crate) fn of_epoch(&self, epoch: Epoch) -> Option<Arc<SharedKeyspace>> {
-        (self.source.get()?.epoch()? == epoch).then(|| self.replica())?
+        if self.source.get()?.epoch()? != epoch {
+            return None;
+        }
+        self.replica()
     }
 
     /// See [`ReplicaSource::provenance`].
@@ -109,7 +120,7 @@ impl ReplicaSlot {
     }
 }
 
-/// Returns the next commits from the replica's history, or `None` if it does not reach back to `from`.
+/// Returns the next commits from the replica's history, or `None` if the history does not reach back to `from`.
 pub(crate) fn history(keyspace: &SharedKeyspace, from: Revision) -> Option<Vec<Commit>> {
     keyspace.read(|keyspace| {
         // Compaction may have removed some changes of the compaction revision itself.

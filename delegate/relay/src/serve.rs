@@ -1,4 +1,7 @@
-//! Serves the log and snapshots: to regions at a hub, and to members at a delegate.
+//! Serves the log and snapshots to other nodes. A hub serves all regions, and a region's delegate serves the other nodes there.
+//!
+//! [`LogServer`] holds the sources of the data: the relay's window of recent batches, the replica, and at a hub also etcd.
+//! `log` serves one subscription from them, and `snapshot` serves one snapshot.
 //!
 //! A subscriber receives contiguous revisions at its own pace, or a rejection. It never sees a gap.
 
@@ -45,7 +48,7 @@ const SNAPSHOTS_MAX: usize = 16;
 pub(crate) enum LogAccess {
     /// All nodes, while this hub serves its log.
     Hub(watch::Receiver<HubState>),
-    /// Members with this term or an earlier one, while this node is a delegate.
+    /// The region's nodes whose assignment has this term or an earlier term, while this node is the delegate.
     Delegate(watch::Receiver<Option<Term>>),
 }
 
@@ -59,7 +62,7 @@ impl LogAccess {
         }
     }
 
-    /// Whether this is the hub of the home. It may not admit anyone yet.
+    /// Whether this is the hub of the home. Such a hub may still admit no subscriber, while it checks its history.
     pub(crate) fn is_home(&self) -> bool {
         matches!(self, Self::Hub(state) if state.borrow().authority.epoch().is_some())
     }
@@ -84,16 +87,18 @@ pub(crate) struct LogServer {
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) log_access: LogAccess,
     pub(crate) subscribers: AtomicU64,
-    /// Subscribers that bypassed their delegate. One of them may have become the delegate since.
+    /// Subscribers that bypassed their delegate. Such a subscriber may have become the delegate since.
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
     /// At a hub, the log since the start of a download of its database.
     pub(crate) saved_log: Arc<Mutex<Weak<SavedLog>>>,
-    /// A revision that `home` has reported as compacted, after its subscriber was accepted.
+    /// A revision that `home` has reported as compacted after the subscriber was already accepted. The next request for
+    /// that revision is rejected at once.
     compacted: Mutex<Option<(Generation, Revision)>>,
     snapshots: Semaphore,
-    /// At an uplink, the log of the hub in this process. The replica follows it while the site is the home.
+    /// The relay and replica of the hub in this process, if this server belongs to that hub's uplink. The replica follows
+    /// the hub's relay while the site is the home.
     pub(crate) own_hub: Option<(Arc<Relay>, Arc<ReplicaSlot>)>,
 }
 

@@ -1,4 +1,7 @@
-//! Carries messages between sites. Requests from the home's hub use the existing links of the standbys' hubs.
+//! The interface between the links and the `site` crate, and the requests that sites send to each other.
+//!
+//! A site is a region with an etcd cluster. Its logic lives in a crate above this one, so the links call it through
+//! [`SiteService`]. The home's hub sends its requests over the links that the standbys' hubs have already opened to it.
 
 use std::sync::Arc;
 
@@ -15,20 +18,23 @@ use crate::{
     wire::{SiteReply, StandbyPosition},
 };
 
-/// The site in this process, as its links see it. A `region` is always from the peer's hub certificate.
+/// The site in this process, as its links see it. Every `region` argument comes from the peer's hub certificate, so it can
+/// be trusted.
 #[async_trait]
 pub trait SiteService: Send + Sync + 'static {
     /// Handles an authentic topology record of `epoch`, before any other task sees the record.
     fn observe_epoch(&self, epoch: Epoch);
 
-    /// What the site's cluster has stored. `None` unless this hub is elected.
+    /// The position in the home's log up to which the site's cluster has stored the revisions. `None` unless this hub is elected.
     fn position(&self) -> Option<StandbyPosition>;
 
     /// Handles the position that another site has reported to this hub.
     fn observe_position(&self, region: &str, position: StandbyPosition);
 
-    /// At the home, returns up to where the site in `region` may release the log by itself once it has stored it.
-    /// That site has `received` at most this position from earlier subscriptions.
+    /// At the home, returns the position up to which the standby in `region` may show revisions to its clients as soon as
+    /// it has stored them.
+    ///
+    /// `received` is the highest position that this standby has received from earlier subscriptions.
     fn vouch(&self, region: &str, received: Position) -> Option<Position>;
 
     /// Responds to [`Hub::request_site`](crate::Hub::request_site). `None` declines the request.
@@ -58,7 +64,10 @@ pub(crate) async fn serve(
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> Result<(), StreamError> {
-    let Some(site) = site.filter(|_| link.peer_is_hub()) else {
+    if !link.peer_is_hub() {
+        return Ok(());
+    }
+    let Some(site) = site else {
         return Ok(());
     };
     let request = recv.message_within(REQUEST_TIMEOUT).await?;

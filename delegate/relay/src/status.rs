@@ -1,4 +1,7 @@
-//! The link section of `meridian status`. Field names are part of the JSON output.
+//! The types of the link section of `meridian status`, and the transfer of status documents between nodes.
+//!
+//! Field names are part of the JSON output. A hub collects the documents of all its nodes, so any node can show the whole
+//! installation.
 
 use std::time::Duration;
 
@@ -83,7 +86,7 @@ impl LinkStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// Used wherever it works.
+    /// QUIC over UDP, which is used wherever it works.
     #[default]
     Udp,
     /// A connection to the peer's TCP port, which other machines may pass on.
@@ -130,7 +133,8 @@ pub struct MemberStatus {
     /// The last revision that the node's mirror has applied, if it runs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirrored: Option<i64>,
-    /// If the hub has recently refused another process with this name: this node's address, and the other's.
+    /// Set if the hub has recently refused another process with this name. Contains this node's address, and then the
+    /// refused process's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duplicate: Option<[std::net::IpAddr; 2]>,
 }

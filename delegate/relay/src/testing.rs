@@ -1,4 +1,4 @@
-//! Test fixtures: calls, metrics and a hub's state. Those for links are in [`meridian_link::testing`].
+//! Fixtures for this crate's tests: calls, metrics and a hub's state. The fixtures for links are in [`meridian_link::testing`].
 
 pub(crate) mod log;
 

@@ -1,4 +1,4 @@
-//! Traffic and RTT statistics of a process's links.
+//! Collects the traffic and round-trip time (RTT) of a process's links to other nodes, for `meridian status`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,7 +38,7 @@ pub(crate) struct Traffic {
 #[derive(Default)]
 pub(crate) struct LinkTracker(Mutex<State>);
 
-/// Readers work on a clone, so that they do not hold the lock while they query every connection.
+/// The tracked links. Readers work on a clone, so that they do not hold the lock while they query every connection.
 #[derive(Clone, Default)]
 struct State {
     open: Vec<Arc<Entry>>,
@@ -74,7 +74,7 @@ impl Drop for TrackedLink<'_> {
     fn drop(&mut self) {
         let Self(tracker, entry) = self;
         let mut state = tracker.0.lock();
-        state.open.retain(|other| !Arc::ptr_eq(other, entry));
+        state.open.retain(|open| !Arc::ptr_eq(open, entry));
         entry.add_traffic_to(&mut state.closed);
     }
 }
@@ -103,6 +103,7 @@ impl LinkTracker {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let status = |entry: Arc<Entry>| {
             let stats = entry.link.stats();
+            let is_mtu_probed = stats.path.sent_plpmtud_probes >= MTU_PROBES_MIN;
             PeerStatus {
                 peer: entry.link.peer().to_string(),
                 wan: entry.distance == Distance::Wan,
@@ -116,19 +117,18 @@ impl LinkTracker {
                 bytes_sent: stats.udp_tx.bytes,
                 bytes_received: stats.udp_rx.bytes,
                 lost_packets: stats.path.lost_packets,
-                mtu: (stats.path.sent_plpmtud_probes >= MTU_PROBES_MIN)
-                    .then_some(stats.path.current_mtu),
+                mtu: is_mtu_probed.then_some(stats.path.current_mtu),
             }
         };
         let open = self.0.lock().open.clone();
         let mut peers: Vec<_> = open.into_iter().map(status).collect();
         peers.sort_by(|a, b| (&a.peer, b.bytes_received).cmp(&(&b.peer, a.bytes_received)));
-        // A delegate can also be a neighbour. Show the busier link.
+        // There can be two links to one node of the region, because a delegate can also be a neighbour. Show the busier link.
         peers.dedup_by(|a, b| a.peer == b.peer && !a.wan);
         peers
     }
 
-    /// Updates the jitter until dropped.
+    /// Samples each link's RTT and updates its jitter. Never returns.
     pub(crate) async fn sample(self: Arc<Self>) {
         let mut ticks = ticker(SAMPLE_INTERVAL);
         loop {

@@ -1,4 +1,8 @@
-//! Signs and verifies topology records with the link's certificate files.
+//! Signs and verifies topology records with the certificate files of the node's links.
+//!
+//! The topology record names the home and the epoch. It travels through etcd and through other nodes, so a node acts on a
+//! record only if a hub has signed it. `Trust` in the `revlog` crate has the rules for that, and this module supplies the
+//! keys.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -7,7 +11,7 @@ use meridian_revlog::topology::{KeyVersion, Keyring, Signature, Trust, Validity}
 use meridian_runtime::tls::TlsError;
 use parking_lot::Mutex;
 
-/// How many accepted records stay valid when their signer is removed.
+/// How many recently accepted records are remembered. Those records stay valid when their signer is removed from the installation.
 const ACCEPTED_MAX: usize = 16;
 
 /// Returns the signer and verifier of topology records. It reloads the files of `config` when they change.
@@ -21,7 +25,7 @@ pub fn open_trust(config: &LinkConfig) -> Result<Trust, TlsError> {
 struct LinkKeyring {
     keys: SigningKeys,
     has_member_list: bool,
-    /// The messages that were accepted last.
+    /// The most recently accepted messages, the newest first.
     accepted: Mutex<VecDeque<Vec<u8>>>,
 }
 
@@ -34,8 +38,8 @@ impl LinkKeyring {
         })
     }
 
-    /// Whether `signer` may have signed `message`. A removed hub can sign nothing new, but its last record stays
-    /// in force until the home has signed it again.
+    /// Whether to accept `signer`'s signature of `message`. A removed hub can sign nothing new, but a record that was
+    /// already accepted stays valid, because it is in force until the home has signed it again.
     fn admit(&self, signer: &SigningHub, message: &[u8], validity: Validity) -> bool {
         if !self.has_member_list {
             return true;

@@ -1,7 +1,11 @@
-//! The protobuf messages of the link protocol.
+//! The protobuf messages that nodes exchange over their links: sessions, the log, snapshots and calls.
 //!
-//! Different releases must interoperate: never reuse a field number, and give absent fields a safe meaning. A
-//! cluster id or term of zero means "none". A `body` is `None` if it comes from a later release.
+//! Different releases must interoperate, so never reuse a field number, and give absent fields a safe meaning. A cluster id
+//! or a term (the number of a delegate assignment) of zero means "none". A `body` is `None` if it comes from a later
+//! release.
+//!
+//! Several messages refer to the *topology record*, which is the signed record that names the home. A revision is
+//! *released* once clients may see it.
 
 #![allow(
     missing_docs,
@@ -145,7 +149,7 @@ impl Heartbeat {
     }
 }
 
-/// What a site's cluster has stored of the home's log. The default says that this is not known.
+/// How much of the home's log a site's cluster has stored. The default value means that the position is unknown.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct StandbyPosition {
     /// The epoch of the cluster's topology record, and the last revision that a mirror wrote.
@@ -165,7 +169,7 @@ pub struct StandbyPosition {
     /// that history by itself.
     #[prost(fixed64, tag = "5")]
     pub history: u64,
-    /// Whether so many of the site's hubs are stopping that it is about to fail. It confirms writes until then.
+    /// Whether so many of the site's hubs are stopping that the site is about to fail. The site confirms writes until then.
     #[prost(bool, tag = "6")]
     pub is_stopping: bool,
     /// Whether slow disks delay the site's writes, or have recently made it give up the home.
@@ -357,7 +361,7 @@ pub struct SubscribeRequest {
     /// The subscriber can hide unreleased revisions from its clients. Ignored without a hub certificate.
     #[prost(bool, tag = "15")]
     pub accepts_unreleased: bool,
-    /// The highest position that the subscriber has ever received. Its mirror may still store that.
+    /// The highest position that the subscriber has ever received. The subscriber's mirror may still store revisions up to there.
     #[prost(message, optional, tag = "16")]
     pub received: Option<LogPosition>,
     /// The subscriber understands [`SubscriptionHead::is_chunked`].
@@ -408,7 +412,7 @@ pub struct SubscriptionHead {
     /// The batches may be unreleased, and are wrapped in [`GatedChunk`] messages.
     #[prost(bool, tag = "4")]
     pub is_gated: bool,
-    /// The batches are wrapped in the same way, whether or not they are released.
+    /// The batches are wrapped in [`GatedChunk`] messages, whether or not they are released.
     #[prost(bool, tag = "5")]
     pub is_chunked: bool,
 }
@@ -422,7 +426,8 @@ pub struct GatedChunk {
     /// Clients may see the log up to here.
     #[prost(message, optional, tag = "2")]
     pub released: Option<LogPosition>,
-    /// A random number that the home's hub replaces whenever revision numbers may get other commits. Zero if unknown.
+    /// Identifies the log's history. The home's hub picks a new random number whenever the same revision numbers may get
+    /// other commits. Zero if unknown.
     #[prost(fixed64, tag = "3")]
     pub history: u64,
     /// Up to here, a revision is released as soon as the subscriber's site has stored it.
@@ -527,7 +532,7 @@ pub struct SnapshotRequest {
     pub term: u64,
     #[prost(message, optional, tag = "3")]
     pub resume: Option<ResumePoint>,
-    /// Asks a neighbour, which responds although it is not the delegate.
+    /// Set in a request to a neighbour, which then responds although it is not the delegate.
     #[prost(bool, tag = "4")]
     pub from_neighbour: bool,
 }

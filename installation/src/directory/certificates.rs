@@ -1,4 +1,7 @@
-//! The certificates that a hub issues, and the roots that a machine trusts (decision 0040).
+//! Issues the certificates of machines and clients on a hub, and writes the roots that a machine trusts (decision 0040).
+//!
+//! Several roots can be in use at once: the clients' root, its successor during a rotation, and etcd's current and previous
+//! roots. A machine's certificate chain has a path to each of them, so machines can change over to a new root in any order.
 
 use std::path::PathBuf;
 
@@ -18,13 +21,13 @@ use crate::{
     record::{DEPTH_MAX, Machine, Record, Role},
 };
 
-/// The extension of the files with [`Clients`] that the record may lack.
+/// The extension of the files with [`Clients`] that have not been added to the installation's record yet.
 const UNLISTED: &str = "clients";
 
 /// The CA with which a hub issues certificates that clients accept.
 pub(super) struct Issuer {
     pub(super) key: Key,
-    /// Its chain without the root.
+    /// The CA's certificate chain without the root.
     pub(super) chain: String,
 }
 
@@ -43,7 +46,7 @@ impl Directory {
         PublicKey::of_pem(&self.read(Self::ROOT)?)
     }
 
-    /// Like [`Self::root`], but returns the new one during a rotation.
+    /// Like [`Self::root`], but returns the key of the new root during a rotation.
     pub fn newest_root(&self) -> Result<PublicKey> {
         PublicKey::of_pem(
             split_certificates(&self.read(Self::ROOT)?)
@@ -120,21 +123,24 @@ impl Directory {
     ) -> Result<String> {
         let mut names: Vec<_> = machine.certified_hosts().collect();
         let placeholder = placeholder(&machine.host).map(|ip| ip.to_string());
-        names.extend(
-            placeholder
-                .as_deref()
-                .filter(|_| machine.role != Role::Gateway),
-        );
+        if machine.role != Role::Gateway {
+            names.extend(placeholder.as_deref());
+        }
         names.push("node.meridian.internal");
-        names.extend((machine.role == Role::Site).then_some(HUB_NAME));
-        names.extend((machine.role != Role::Gateway).then_some(ARBITER_NAME));
+        // These two names grant rights: to act as a hub, and to connect to the arbiter's members.
+        if machine.role == Role::Site {
+            names.push(HUB_NAME);
+        }
+        if machine.role != Role::Gateway {
+            names.push(ARBITER_NAME);
+        }
         self.issue(record, |issuer| {
             let id = machine.id().to_string();
             issuer.certify_restricted(&machine.key, &id, &names, &machine.grant.prefixes, now_ms)
         })
     }
 
-    /// Returns a key and its certificate chain, with which a managed etcd takes its client for the user `root`.
+    /// Returns a certificate chain and its key, with which a client counts as the user `root` at a managed etcd.
     pub(crate) fn certify_etcd_root(&self, record: &Record) -> Result<String> {
         let key = Key::generate()?;
         Ok(self.issue(record, |issuer| issuer.certify_etcd_root(&key.public()))? + &key.to_pem())
@@ -143,7 +149,8 @@ impl Directory {
     /// Returns the certificate that `sign` makes, followed by its paths to all roots in use.
     fn issue(&self, record: &Record, sign: impl FnOnce(&Key) -> Result<String>) -> Result<String> {
         let mut issuer = self.issuer(record)?;
-        // A certificate has one issuer. That gets a path to each root, so its key must not outlive any of them.
+        // A certificate has only one issuer, so each root in use has to certify that issuer. The issuer's key would then
+        // be valid under all those roots. So use a new key that signs only this certificate, and is then discarded.
         if !record.authorities.is_empty() && issuer.depth() < DEPTH_MAX {
             let key = Key::generate()?;
             let chain = issuer.key.certify_last_ca(&key.public())? + &issuer.chain;
@@ -158,7 +165,7 @@ impl Directory {
         Ok(chain)
     }
 
-    /// Returns the chain of an intermediate CA for another hub. It needs none if the hubs share one.
+    /// Returns the chain of an intermediate CA for another hub. The chain is empty if the hubs share a CA.
     pub(crate) fn certify_ca(&self, record: &Record, key: &PublicKey) -> Result<String> {
         if record.authorities.current.is_some() {
             return Ok(String::new());
@@ -167,8 +174,10 @@ impl Directory {
         Ok(issuer.key.certify_ca(key)? + &issuer.chain)
     }
 
-    /// Gives a new hub in `record` the shared CAs. If this hub's own CA is an intermediate one, it creates a shared CA
-    /// below that, so that the chains stop growing.
+    /// Encrypts the keys of the shared CAs in `record` for a new hub.
+    ///
+    /// If there is no shared CA yet and this hub's own CA is an intermediate CA, this creates a shared CA below it. The
+    /// chains then stop growing with each hub that admits another hub.
     pub(crate) fn share_cas(&self, record: &mut Record) -> Result<()> {
         let hubs = record.hub_keys();
         let has_room = (1..DEPTH_MAX - 1).contains(&self.issuer(record)?.depth());
@@ -223,7 +232,10 @@ impl Directory {
     /// Returns the files from [`Self::keep_unlisted`].
     pub(crate) fn unlisted_files(&self) -> Vec<PathBuf> {
         let mut files = self.disk.list(&self.path);
-        files.retain(|file| file.extension().is_some_and(|it| it == UNLISTED));
+        files.retain(|file| {
+            file.extension()
+                .is_some_and(|extension| extension == UNLISTED)
+        });
         files
     }
 
@@ -237,7 +249,7 @@ impl Directory {
         for file in files {
             let read = || anyhow::Ok(serde_json::from_slice(&self.disk.read(file)?)?);
             let clients = match read() {
-                // Another request has added it.
+                // The file is gone, because another request has already added its clients.
                 Err(_) if !self.disk.exists(file)? => continue,
                 result => result.with_context(|| {
                     format!(
@@ -255,7 +267,7 @@ impl Directory {
         Ok(files.iter().try_for_each(|file| self.disk.remove(file))?)
     }
 
-    /// Returns the clients in `record`, and those that this machine has not added to it yet.
+    /// Returns the clients in `record`, together with the clients that this machine has not added to the record yet.
     pub fn known_clients(&self, mut record: Record) -> Result<Clients> {
         self.add_unlisted(
             &self.unlisted_files(),

@@ -1,4 +1,7 @@
-//! What one machine runs and whom it talks to, derived from the record.
+//! Derives a machine's [`Layout`] from the record (the installation's list of machines): what it runs, and whom it connects to.
+//!
+//! The node is built from the layout, so no file or setting has to name other machines. This module also derives the
+//! configuration of the machine's etcd members, and applies a new layout to a running site.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -14,7 +17,7 @@ use crate::{
     record::{Machine, Record, Role, bucket::ArbiterBucket},
 };
 
-/// A node's place among other machines. No setting changes it.
+/// What a node runs, and how it reaches the other machines. No setting changes the layout.
 #[derive(Clone, Debug)]
 pub enum Layout {
     /// The node is in no installation, and uses `[home]` directly.
@@ -23,31 +26,31 @@ pub enum Layout {
     Gateway(LinkLayout),
     /// A machine of a site.
     Site(Box<SiteLayout>),
-    /// Only a member of the arbiter.
+    /// A machine that runs only a member of the arbiter, the etcd cluster that makes failover automatic.
     Witness(WitnessLayout),
 }
 
-/// A witness.
+/// The layout of a witness.
 #[derive(Clone, Debug)]
 pub struct WitnessLayout {
-    /// Its TCP port.
+    /// The address of the witness's TCP port.
     pub listen: SocketAddr,
     /// Reaches the other machines.
     pub router: Arc<Router>,
 }
 
-/// A node's links.
+/// The settings of a node's QUIC links to other nodes.
 #[derive(Clone, Debug)]
 pub struct LinkLayout {
-    /// The roots that it trusts (PEM).
+    /// The file with the roots that the node trusts (PEM).
     pub ca: PathBuf,
-    /// Its certificate, which contains its region and name.
+    /// The node's certificate, which contains its region and name.
     pub identity: Identity,
-    /// The only nodes that are accepted, with their public keys.
+    /// The file that lists the only nodes that are accepted, with their public keys.
     pub members: Option<PathBuf>,
-    /// Where it listens for the other nodes of its region.
+    /// Where the node listens for the other nodes of its region.
     pub listen: SocketAddr,
-    /// Where they reach it, as `HOST:PORT`.
+    /// Where the other nodes of the region reach this node, as `HOST:PORT`.
     pub advertise: String,
     /// The hubs of all sites by region, as `HOST:PORT`.
     pub hubs: BTreeMap<String, Vec<String>>,
@@ -55,33 +58,33 @@ pub struct LinkLayout {
     pub router: Arc<Router>,
 }
 
-/// A machine of a site.
+/// The layout of a machine of a site, which is a region with an etcd cluster.
 #[derive(Clone, Debug)]
 pub struct SiteLayout {
-    /// Its links. Their hubs include its own.
+    /// The machine's links. Their list of hubs includes the machine's own hub.
     pub links: LinkLayout,
-    /// Where its hub listens, for UDP and TCP.
+    /// Where the machine's hub listens, for UDP and TCP.
     pub listen: SocketAddr,
-    /// The home of a new installation.
+    /// The region that is the home when the installation is new.
     pub first_home: String,
     /// The directory for the highest epoch, and for lost writes.
     pub state_dir: PathBuf,
-    /// Its member of the site's cluster. `None` if that cluster is external.
+    /// The machine's member of the site's cluster. `None` if the operator runs that cluster.
     pub member: Option<SiteMember>,
-    /// Without an arbiter, only an operator starts a failover.
+    /// The arbiter, if there is one. Without an arbiter, only an operator starts a failover.
     pub arbiter: Option<ArbiterLayout>,
     /// The last `meridian recover`.
     pub recovery: Option<Recovery>,
 }
 
-/// Where the home gets its lease.
+/// The arbiter, from which the home gets its lease.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ArbiterLayout {
     /// An etcd cluster.
     Cluster {
-        /// Its members.
+        /// The cluster's members.
         members: Box<Cluster>,
-        /// Changes when another arbiter replaces this one.
+        /// Changes when another arbiter replaces this arbiter.
         generation: i64,
     },
     /// An object in a bucket.
@@ -97,10 +100,10 @@ impl ArbiterLayout {
     }
 }
 
-/// Where a machine's managed member is.
+/// The location of the etcd member that Meridian runs on this machine for its site.
 #[derive(Clone, Debug)]
 pub struct SiteMember {
-    /// Its client port.
+    /// The address of the member's client port.
     pub client: HostPort,
     /// The directory of all the machine's members.
     pub dir: PathBuf,
@@ -137,7 +140,7 @@ impl Layout {
         self.site()?.member.as_ref()
     }
 
-    /// Returns the hubs through which a node in `region` looks for the home. A site's machine omits those of its own site.
+    /// Returns the hubs through which a node in `region` looks for the home. A site's machine omits the hubs of its own site.
     pub fn uplink_hubs(&self, region: &str) -> Vec<String> {
         let sites = self.links().into_iter().flat_map(|links| &links.hubs);
         sites
@@ -148,7 +151,7 @@ impl Layout {
 }
 
 impl SiteLayout {
-    /// Returns the arbiter's members, if that is an etcd cluster.
+    /// Returns the arbiter's members, if the arbiter is an etcd cluster.
     pub fn arbiter_cluster(&self) -> Option<&Cluster> {
         match self.arbiter.as_ref()? {
             ArbiterLayout::Cluster { members, .. } => Some(members),
@@ -156,10 +159,10 @@ impl SiteLayout {
         }
     }
 
-    /// Applies this layout to a `site` that has run with the `old` one. `connect_arbiter` connects to this layout's arbiter.
+    /// Applies this layout to a `site` that has run with the `old` layout. `connect_arbiter` connects to this layout's arbiter.
     ///
-    /// The elected hub restarts its driver only for a change of who may become the home, or of who decides that. Machines
-    /// that join or leave an existing site interrupt nothing.
+    /// The elected hub restarts its driver (the task that moves the home) only if the set of sites, the arbiter in use or
+    /// the last recovery has changed. Machines that join or leave an existing site interrupt nothing.
     pub fn apply_to(
         &self,
         site: &Site,
@@ -197,7 +200,7 @@ impl SiteLayout {
 }
 
 impl Directory {
-    /// Returns this machine's layout according to `record`. Fails if that does not list the machine.
+    /// Returns this machine's layout according to `record`. Fails if the record does not list the machine.
     pub fn layout(&self, record: &Record) -> Result<Layout> {
         let record = &self.with_own_address(record)?;
         let me = self.own_entry(record)?;
@@ -241,10 +244,10 @@ impl Directory {
 
     fn links(&self, record: &Record, me: &Machine) -> Result<LinkLayout> {
         let mut hubs = BTreeMap::<_, Vec<_>>::new();
-        for one in &record.machines {
-            if one.role == Role::Site && (one.state.has_started || one == me) {
-                let site = hubs.entry(one.region.clone()).or_default();
-                site.push(one.address(one.port));
+        for machine in &record.machines {
+            if machine.role == Role::Site && (machine.state.has_started || machine == me) {
+                let site = hubs.entry(machine.region.clone()).or_default();
+                site.push(machine.address(machine.port));
             }
         }
         let relay_port = me.port + Service::Relay.offset();
@@ -266,7 +269,7 @@ impl Directory {
         if !record.uses_arbiter_cluster {
             return Ok(None);
         }
-        let url = |one: &Machine| one.client_address(Kind::Arbiter).into_https();
+        let url = |machine: &Machine| machine.client_address(Kind::Arbiter).into_https();
         let endpoints: Vec<_> = record.arbiter().map(url).collect();
         ensure!(!endpoints.is_empty(), "the arbiter has no member");
         let Access {
@@ -296,16 +299,17 @@ impl Directory {
         me: &Machine,
         options: MemberOptions,
     ) -> Option<MemberConfig> {
-        let is_member = |one: &&Machine| one.is_member(kind, &me.region);
+        let is_member = |machine: &&Machine| machine.is_member(kind, &me.region);
         if !is_member(&me) {
             return None;
         }
         let members: Vec<_> = record.started().filter(is_member).collect();
         let others = members
             .iter()
-            .filter(|other| other.key != me.key)
-            .map(|other| other.client_address(kind));
-        // A successor with the same name must not be removed in place of its predecessor.
+            .filter(|member| member.key != me.key)
+            .map(|member| member.client_address(kind));
+        // List the removed machines, except where a successor has the same name. The successor's member would otherwise be
+        // removed in place of its predecessor's.
         let removed = record
             .removed
             .iter()

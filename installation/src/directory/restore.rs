@@ -1,4 +1,8 @@
-//! What an archive keeps of an installation, and how a new one starts from that (decision 0039).
+//! Saves an installation's CAs and settings for the archive, and founds a new installation from them (decision 0039).
+//!
+//! After the loss of all machines, clients must keep working with their certificates, so the new installation has the old
+//! root. But a restore is also how operators drill, so the old machines may still run. Nothing that leads to them is
+//! restored, and the old hubs and witnesses count as removed.
 
 use std::sync::Arc;
 
@@ -21,14 +25,14 @@ use crate::{
     settings::{HUB_PASSWORD, SharedSettings, Values},
 };
 
-/// etcd's default.
+/// The cost of password hashes, which is etcd's default.
 const BCRYPT_COST: u32 = 10;
 
-/// All that a restore needs and that etcd does not have. It contains secrets.
+/// Everything that a restore needs besides etcd's data. A backup contains secrets.
 #[derive(Serialize, Deserialize)]
 pub struct Backup {
     root: String,
-    /// The CA of the hub that has made the backup: its key, its chain, and the length of that.
+    /// The key of the CA of the hub that has made the backup. The next two fields are that CA's chain and the chain's length.
     ca_key: String,
     issuers: String,
     depth: u8,
@@ -48,7 +52,7 @@ pub struct Backup {
 impl Backup {
     /// Reads a result of [`Driver::backup`](crate::Driver::backup).
     pub fn parse(text: &str) -> Result<Self> {
-        // The parser's message may quote a secret.
+        // Drop the parser's message, because it may quote a secret.
         serde_json::from_str(text).ok().context(
             "cannot read the settings and CAs in the archive. Use the release that has written it",
         )
@@ -59,13 +63,16 @@ impl Backup {
         PublicKey::of_pem(&self.root)
     }
 
-    /// Returns the archived key if the new hub must use it, because a CA below it could not admit another hub.
+    /// Returns the archived CA key, if the new hub has to reuse it. That is the case if the chain is so long that a new CA
+    /// below it could not admit another hub.
     pub fn inherited_key(&self) -> Result<Option<Key>> {
-        let is_last = self.depth >= DEPTH_MAX - 1;
-        is_last.then(|| Key::from_pem(&self.ca_key)).transpose()
+        if self.depth < DEPTH_MAX - 1 {
+            return Ok(None);
+        }
+        Key::from_pem(&self.ca_key).map(Some)
     }
 
-    /// Adds the old installation's trust to the `record` of a new one, whose only hub has the CA key `ca`.
+    /// Adds the old installation's CAs and clients to the `record` of a new installation, whose only hub has the CA key `ca`.
     fn welcome(self, mut record: Record, ca: &PublicKey) -> Result<Reply> {
         let issuer = Key::from_pem(&self.ca_key)?;
         let (chain, depth) = if issuer.public() == *ca {
@@ -87,7 +94,8 @@ impl Backup {
                 endorsement: self.endorsement,
                 clients: self.clients,
                 allows_password_clients: self.allows_password_clients,
-                // One that returns must not join the etcd of a new machine at an old address.
+                // The old machines count as removed. An old machine that returns must not join the etcd of a new machine
+                // that has an old address.
                 removed: self.machines,
                 ..record
             }),
@@ -101,7 +109,10 @@ impl Directory {
     pub fn installation_id(&self) -> Result<u64> {
         let of_root = hash(&PublicKey::of_pem(&self.first_root()?)?.0);
         let original = u64::from_be_bytes(*of_root.first_chunk().expect("the hash has 32 bytes"));
-        Ok(self.stored_record()?.restore.map_or(original, |it| it.id))
+        Ok(self
+            .stored_record()?
+            .restore
+            .map_or(original, |restore| restore.id))
     }
 
     /// Returns a hub's [`Backup`] as text.
@@ -120,15 +131,18 @@ impl Directory {
             endorsement: record.endorsement,
             client_cas: record.client_cas,
             allows_password_clients: record.allows_password_clients,
-            machines: all.filter(|one| one.role != Role::Gateway).collect(),
-            // A restored installation creates its own, so a backup has none that a rotation has to catch up with.
+            machines: all
+                .filter(|machine| machine.role != Role::Gateway)
+                .collect(),
+            // Leave the secrets out. A restored installation creates its own secrets, so a rotation never has to catch up
+            // with secrets in a backup.
             settings: self.settings()?.without_secrets(),
         };
         Ok(serde_json::to_string(&backup)?.into())
     }
 
-    /// Like [`Self::create`], for a record with [`Record::restore`]. The node founds its cluster from `image` when it
-    /// first starts. Returns what the operator should know.
+    /// Like [`Self::create`], for a record with [`Record::restore`]. The node founds its cluster from `image` when it first
+    /// starts. Returns warnings for the operator.
     pub(crate) async fn restore(
         &self,
         record: Record,
@@ -142,10 +156,10 @@ impl Directory {
                 let lost = old
                     .machines
                     .iter()
-                    .filter(|one| one.role == Role::Site && !one.state.is_locked_out);
+                    .filter(|machine| machine.role == Role::Site && !machine.state.is_locked_out);
                 warnings.push(format!(
                     "the keys of the old machines can still certify clients ({}). If someone else may have their disks, see docs/security.md#take-access-back",
-                    lost.map(|one| one.id().to_string()).collect::<Vec<_>>().join(", ")
+                    lost.map(|machine| machine.id().to_string()).collect::<Vec<_>>().join(", ")
                 ));
                 self.site_files().drop_permit(0)?;
                 self.install(old.welcome(record, &self.key(Self::CA_KEY)?.public())?)?;
@@ -155,7 +169,7 @@ impl Directory {
         let (_, me) = self.record()?;
         let settings = self.settings_with_secrets(&me)?;
         self.store_settings(&settings)?;
-        // They name the old sites, their addresses and their positions.
+        // Drop the topology record and the mirror's keys, which name the old sites, their addresses and their positions.
         image
             .records
             .retain(|old| old.key() != topology::KEY && !old.key().starts_with(reserved::PREFIX));
@@ -167,8 +181,9 @@ impl Directory {
     }
 }
 
-/// Prepares restored data for a site whose hubs log in as `user`, with the contents of that `password_file`. Returns a
-/// warning if that changes a user of the operator's.
+/// Prepares restored data for a site whose hubs log in as `user`. `password_file` is the contents of the user's password file.
+///
+/// Returns a warning if this changes a user that the operator has created.
 pub async fn prepare_image(
     image: &mut Image,
     user: &str,
@@ -177,7 +192,7 @@ pub async fn prepare_image(
     for (_, ttl) in &mut image.leases {
         *ttl = extension::extend(*ttl);
     }
-    // The nodes have the current list of machines.
+    // Drop the archived list of machines, because the nodes have the current list.
     image.records.retain(|old| old.key() != record::KEY);
     let login = Credentials::new(user, password_file.trim_end_matches(['\r', '\n']));
     let users = &mut image.users;
@@ -190,9 +205,12 @@ pub async fn prepare_image(
         .insert(user.to_owned(), BASE64_STANDARD.encode(hashed));
     let roles = users.inventory.users.entry(user.to_owned()).or_default();
     roles.insert("root".to_owned());
-    Ok((!login.is_builtin()).then(|| {
-        format!("the hubs log in as {user:?} (home.user), so that user gets their current password and the role root")
-    }))
+    if login.is_builtin() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "the hubs log in as {user:?} (home.user), so that user gets their current password and the role root"
+    )))
 }
 
 /// Returns the hubs' etcd user, and the contents of its password file.
@@ -233,7 +251,9 @@ mod tests {
         std::fs::create_dir(path)?;
         let dir = Directory::new(path)?;
         let key = Key::generate()?;
-        let inherited = backup.as_ref().and_then(|it| it.inherited_key().unwrap());
+        let inherited = backup
+            .as_ref()
+            .and_then(|backup| backup.inherited_key().unwrap());
         let ca = inherited.unwrap_or(Key::generate()?);
         dir.write(Directory::NODE_KEY, key.to_pem())?;
         dir.write(Directory::CA_KEY, ca.to_pem())?;

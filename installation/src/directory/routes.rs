@@ -1,4 +1,7 @@
-//! How this machine reaches the others, derived from the record.
+//! Builds this machine's routing table from the record (the installation's list of machines).
+//!
+//! The `Router` of the `link` crate uses the table to dial other machines, and to recognize their signed connections. This
+//! module also keeps the addresses of their DNS names on disk, so that a node can start and fail over while DNS is down.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -25,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 type Resolved = BTreeMap<String, Vec<IpAddr>>;
 
 impl Directory {
-    /// Returns this machine's router. It follows the records that this value and its clones store.
+    /// Returns this machine's router. Each record that this `Directory` or a clone of it stores also updates the router.
     pub fn router(&self) -> Result<&Arc<Router>> {
         if self.router.routes().is_none() {
             self.load_routes()?;
@@ -33,7 +36,7 @@ impl Directory {
         Ok(&self.router)
     }
 
-    /// Reads the record again, which another process may have changed.
+    /// Rebuilds the routing table from the stored record, which another process may have changed.
     pub(super) fn load_routes(&self) -> Result<()> {
         let (record, me) = self.record()?;
         self.set_routes(&record, &me, &self.missed(&record).removals)
@@ -50,15 +53,18 @@ impl Directory {
                 dns::remember(&name, addresses);
             }
         }
-        let listed = record.machines.iter().filter(|one| one.key != me.key);
-        let listed = listed.map(|one| {
-            if one.is_among(missed) {
-                former_peer(one)
+        let listed = record
+            .machines
+            .iter()
+            .filter(|machine| machine.key != me.key);
+        let listed = listed.map(|machine| {
+            if machine.is_among(missed) {
+                former_peer(machine)
             } else {
-                peer(one)
+                peer(machine)
             }
         });
-        // The arbiter may still have their members.
+        // Removed machines that had a seat at the arbiter stay in the table, because the arbiter may still list their members.
         let removed = record.removed.iter().rev();
         let removed = removed.filter(|old| old.state.in_arbiter || old.state.has_lost_seat);
         self.router.set_routes(Routes {
@@ -66,9 +72,10 @@ impl Directory {
             listen: me.listen,
             others: listed.chain(removed.map(former_peer)).collect(),
             signer: Arc::new(self.key(Self::NODE_KEY)?),
-            tokens: (record.invitations.iter().map(|it| it.hash.clone())).collect(),
+            tokens: (record.invitations.iter().map(|token| token.hash.clone())).collect(),
         });
-        // A gateway that was dropped is a stranger until it has joined again.
+        // Show the token's ticket to the hubs. A gateway that was dropped from the record would otherwise count as a
+        // stranger until it has joined again.
         if me.state.is_transient
             && let Ok(secret) =
                 serde_json::from_str::<Vec<u8>>(&self.read(TOKEN).unwrap_or_default())
@@ -78,7 +85,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Looks up every name that a failover may need, also those not in use now, and stores the addresses.
+    /// Looks up every name that a failover may need, including names that are not in use now, and stores the addresses.
     pub(crate) async fn store_resolved(&self) -> Result<()> {
         let entries = self.router.entries();
         let lookups = entries.iter().map(|entry| async move {
@@ -123,7 +130,7 @@ fn peer(machine: &Machine) -> Peer {
     }
 }
 
-/// A removed machine can be dialled, but its own connections are a stranger's.
+/// Returns the entry of a removed machine. It can still be dialled, but has no key, so its own connections count as a stranger's.
 fn former_peer(machine: &Machine) -> Peer {
     Peer {
         key: Vec::new(),
@@ -133,7 +140,7 @@ fn former_peer(machine: &Machine) -> Peer {
 }
 
 impl Signer for Key {
-    /// Without a signature, the connection is refused or counts as a stranger's.
+    /// Returns an empty signature if signing fails. The connection is then refused, or counts as a stranger's.
     fn sign(&self, message: &[u8]) -> String {
         Key::sign(self, message).unwrap_or_default()
     }

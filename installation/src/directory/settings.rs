@@ -1,4 +1,8 @@
-//! The shared settings on a machine's disk, and the part of its configuration that follows from them.
+//! Stores the installation's shared settings on a machine's disk, and turns them into that machine's configuration.
+//!
+//! The directory keeps two things: the newest settings that the hubs have sent, and the *applied* values with which the
+//! node runs. They differ until the node has restarted, or if the newest settings have failed on this machine. A setting
+//! that names a file carries the file's contents, so this module writes those contents to files and substitutes the paths.
 
 use std::{
     collections::BTreeMap,
@@ -37,20 +41,21 @@ pub(super) const APPLIED: &str = "settings-applied.json";
 /// Precedes each former key in the archive's key file.
 const FORMER_KEY: &str = "\nformer ";
 
-/// The directories for the files that settings name: those in use, and those that are being checked.
+/// The directories for the files that settings name: one for the settings in use, and one for settings that are being checked.
 const FILES: &str = "settings";
 const CANDIDATE_FILES: &str = "settings-candidate";
 
 /// A machine's settings, in which paths have replaced the contents of files.
 struct Resolved {
     inherited: Inherited,
-    /// The contents, by the name of the file.
+    /// The contents of the files, by file name.
     files: BTreeMap<String, Vec<u8>>,
 }
 
 impl Directory {
-    /// Keeps out a second node, and commands that change settings without one, while the result exists. Returns `None`
-    /// if another process has the lock.
+    /// Locks the directory until the result is dropped. Returns `None` if another process has the lock.
+    ///
+    /// The lock keeps out a second node, and commands that change the settings of a stopped node.
     pub fn try_lock(&self) -> Result<Option<File>> {
         self.read(Self::NODE_KEY)?;
         let file = File::open(self.path(Self::NODE_KEY))?;
@@ -61,8 +66,8 @@ impl Directory {
         }
     }
 
-    /// Chooses the settings for a start of the node: the newest, if they pass `is_usable` and have
-    /// not failed here.
+    /// Chooses the settings for a start of the node: the newest settings, if they pass `is_usable` and have not failed on
+    /// this machine.
     pub(crate) async fn prepare_start(
         &self,
         is_usable: impl AsyncFn(&Values) -> bool,
@@ -77,7 +82,8 @@ impl Directory {
         let mut applied = self
             .read_json(APPLIED)?
             .unwrap_or(Applied::new(wanted.clone()));
-        // A node that has restarted itself has just checked them. A second opinion could make it restart for ever.
+        // Skip the check if the node has restarted itself, because it has just checked these settings. A different result
+        // now could make it restart for ever.
         if wanted != applied.values && applied.restart.is_none() && !is_usable(&wanted).await {
             wanted.clone_from(
                 applied
@@ -91,7 +97,7 @@ impl Directory {
         self.store(&self.stored_record()?)
     }
 
-    /// Handles a start that has failed. Returns whether the next one would have other settings.
+    /// Handles a start that has failed. Returns whether the next start would have other settings.
     pub(crate) async fn find_other_settings(
         &self,
         reason: String,
@@ -113,7 +119,7 @@ impl Directory {
             && is_usable(&wanted).await)
     }
 
-    /// Adds the settings of the first hub that responds, if any does.
+    /// Merges the settings of the first hub that responds. Does nothing if no hub responds.
     async fn fetch_settings(&self) -> Result<()> {
         let reply = self.call(&HubRequest::FETCH, Duration::ZERO).await;
         let Some(fetched) = reply.ok().and_then(|reply| reply.settings) else {
@@ -131,7 +137,8 @@ impl Directory {
         Ok(self.read_json(SETTINGS)?.unwrap_or_default())
     }
 
-    /// Like [`Self::settings`]. A hub adds what a new installation still lacks.
+    /// Like [`Self::settings`], but on a hub also adds the options of `meridian init` and the secrets that a new
+    /// installation still lacks.
     pub(crate) fn settings_with_secrets(&self, me: &Machine) -> Result<SharedSettings> {
         let mut settings = self.settings()?;
         if me.role == Role::Site {
@@ -181,7 +188,7 @@ impl Directory {
         if !self.disk.exists(&self.path(file))? {
             return Ok(None);
         }
-        // The parser's message may quote a secret.
+        // Drop the parser's message, because it may quote a secret.
         serde_json::from_str(&self.read(file)?)
             .ok()
             .with_context(|| {
@@ -192,7 +199,7 @@ impl Directory {
             })
     }
 
-    /// Returns the settings with which the machine runs. It changes no file.
+    /// Returns the settings with which the machine runs. This changes no file.
     pub fn inherited(&self) -> Result<Inherited> {
         let (record, me) = self.record()?;
         let values = self.applied_values(&record, &me)?;
@@ -219,7 +226,8 @@ impl Directory {
         {
             self.store_archive_keys(keys)?;
         }
-        // The archive needs an operator's key also after the setting has changed.
+        // Keep a copy of each key that the operator has set, because older backups still need that key after the setting
+        // has changed.
         if let Some(encoded) = values.get("archive.key_file").and_then(Value::as_str) {
             let key = BASE64_STANDARD.decode(encoded)?;
             let id: String = hash(&key)[..4]
@@ -231,17 +239,19 @@ impl Directory {
         self.store_files(FILES, &self.resolve(record, me, &values, FILES)?.files)
     }
 
-    /// Puts the newest of `keys`, which has one in each line, at the start of the archive's key file. The file never loses
-    /// a key, because old backups need it.
+    /// Rewrites the archive's key file with the newest of `keys` first. `keys` has one key in each line.
+    ///
+    /// The file never loses a key, because old backups need the former keys.
     fn store_archive_keys(&self, keys: &str) -> Result<()> {
         let mut all: Vec<_> = keys.lines().collect();
-        let stored = self
-            .disk
-            .exists(&self.path(Self::ARCHIVE_KEY))?
-            .then(|| self.read(Self::ARCHIVE_KEY));
-        let stored = stored.transpose()?;
+        let stored = if self.disk.exists(&self.path(Self::ARCHIVE_KEY))? {
+            Some(self.read(Self::ARCHIVE_KEY)?)
+        } else {
+            None
+        };
         if let Some(stored) = &stored {
-            // The file has the first key, which may be the one that `meridian init` was given instead.
+            // Take the oldest key from the file, and not from the settings. `meridian init` may have been given a key to
+            // use instead.
             all.pop();
             let former: Vec<_> = stored
                 .split(FORMER_KEY)
@@ -252,7 +262,7 @@ impl Directory {
         self.write_and_reload(Self::ARCHIVE_KEY, &all.join(FORMER_KEY))
     }
 
-    /// Returns the settings that `values` would give this machine. Their files exist until the next call.
+    /// Returns the configuration that `values` would give this machine. The files that it names exist until the next call.
     pub(crate) fn candidate_configuration(&self, values: &Values) -> Result<Inherited> {
         let (record, me) = self.record()?;
         let resolved = self.resolve(&record, &me, values, CANDIDATE_FILES)?;
@@ -264,14 +274,14 @@ impl Directory {
         Ok(self.disk.remove(&self.path(CANDIDATE_FILES))?)
     }
 
-    /// Makes `files` the only ones in the subdirectory `dir`.
+    /// Writes `files` to the subdirectory `dir`, and deletes all other files there.
     fn store_files(&self, dir: &str, files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
         let mut unused = self.disk.list(&self.path(dir));
         for (name, contents) in files {
             let file = format!("{dir}/{name}");
             self.disk.create_dir(&self.path(dir))?;
             match str::from_utf8(contents) {
-                // A password may have been stolen.
+                // Reload a new secret at once, because the old password may have been stolen.
                 Ok(text) if name.starts_with(SECRETS) => self.write_and_reload(&file, text)?,
                 Ok(_) | Err(_) => self.write(&file, contents)?,
             }
@@ -295,13 +305,13 @@ impl Directory {
         let mut files = BTreeMap::<String, Vec<u8>>::new();
         let mut add_file = |name: &str, contents: Vec<u8>| {
             // The frontends must have the same login, which includes the path of its password.
-            let same_password = files.iter().find(|(other, other_contents)| {
+            let same_password = files.iter().find(|(existing, existing_contents)| {
                 is_frontend_password(name)
-                    && is_frontend_password(other)
-                    && **other_contents == contents
+                    && is_frontend_password(existing)
+                    && **existing_contents == contents
             });
-            if let Some((other, _)) = same_password {
-                return path_value(self.path(dir).join(other));
+            if let Some((existing, _)) = same_password {
+                return path_value(self.path(dir).join(existing));
             }
             files.insert(name.to_owned(), contents);
             path_value(self.path(dir).join(name))
@@ -318,16 +328,13 @@ impl Directory {
                 needs_archive_key(values) && !self.has(Self::ARCHIVE_KEY),
             ),
         ] {
-            if let Some(text) = values
-                .get(secret)
-                .and_then(Value::as_str)
-                .filter(|_| is_used)
-            {
+            if is_used && let Some(text) = values.get(secret).and_then(Value::as_str) {
                 insert(&mut conf, key, add_file(secret, text.into()));
             }
         }
         for (key, value) in values {
-            // A hub must not set what belongs to the machine, such as the programs that it runs.
+            // Skip keys that are not shared settings. A hub must not set what belongs to the machine, such as the programs
+            // that it runs.
             let Ok(setting) = Setting::find(key) else {
                 continue;
             };
@@ -350,7 +357,8 @@ impl Directory {
         Ok(Resolved { inherited, files })
     }
 
-    /// Returns what an installation provides by itself, unless `values` has the same key.
+    /// Returns the settings that the installation derives by itself, such as addresses and certificates. The same key in
+    /// `values` overrides them.
     fn defaults(&self, record: &Record, me: &Machine, values: &Values) -> Values {
         let mut defaults = Values::new();
         let mut set = |key: &str, value: Value| drop(defaults.insert(key.to_owned(), value));
@@ -400,7 +408,7 @@ impl Directory {
             let is_shared = |address: &str| {
                 !address
                     .parse::<SocketAddr>()
-                    .is_ok_and(|it| it.ip().is_loopback())
+                    .is_ok_and(|address| address.ip().is_loopback())
             };
             let address = text(&format!("{table}.{}", protocol.listen_key));
             if has_tls(values, table, address.is_some_and(is_shared)) {
@@ -408,7 +416,7 @@ impl Directory {
             }
             if let Some(key) = protocol.advertise_key
                 && let Some(("" | "0.0.0.0" | "[::]", port)) =
-                    address.and_then(|it| it.rsplit_once(':'))
+                    address.and_then(|address| address.rsplit_once(':'))
                 && let Ok(ip) = me.host.ip().map_or_else(default_address, Ok)
                 && let Ok(number) = port.parse()
             {
@@ -427,7 +435,7 @@ impl Directory {
     }
 }
 
-/// Whether the port of `table` has TLS. Any of its TLS settings outweighs `allow_plaintext`.
+/// Whether the port of `table` has TLS. Any TLS setting in the table takes precedence over `allow_plaintext`.
 fn has_tls(values: &Values, table: &str, default: bool) -> bool {
     let allows_plaintext = values.get(&format!("{table}.allow_plaintext")) == Some(&true.into());
     let tls = format!("{table}.tls");

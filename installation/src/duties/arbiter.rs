@@ -1,4 +1,8 @@
-//! Looks after the arbiter: turns automatic failover on, and moves the seat of a dead machine. Only the home's hub does.
+//! The duty that maintains the arbiter, which grants the home its lease and so makes failover automatic.
+//!
+//! The duty starts to use the arbiter once it has formed, changes between an etcd cluster and a bucket, and moves the
+//! member of a dead machine to another machine. Only the home's elected hub performs it. `plan` decides, and `drive` does
+//! the I/O.
 
 pub(super) mod drive;
 pub(crate) mod plan;

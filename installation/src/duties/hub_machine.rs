@@ -1,4 +1,7 @@
-//! What several duties need from a machine that runs a hub.
+//! [`HubMachine`]: the driver of a machine that runs a hub, with the operations that several duties need on such a machine.
+//!
+//! The recovery, the removal of machines and the hub's request handler all use it. A hub's *outlook* is its report for an
+//! operator's recovery: whether it sees a working home, and which revision its site's data has.
 
 use std::sync::Arc;
 
@@ -25,13 +28,13 @@ pub(crate) struct HubMachine {
 }
 
 impl HubMachine {
-    /// What the hub sees, and what the machine has. It needs neither a quorum nor an election.
+    /// Returns this hub's outlook: what the hub sees, and which data the machine has. This needs neither a quorum nor an election.
     pub(crate) async fn outlook(&self) -> Outlook {
         let driver = &self.driver;
         let mut outlook = self.hub.outlook().await;
         outlook.needs_operator |= driver.repair.lock().needs_operator;
         if !outlook.has_quorum {
-            // A member that has started without a quorum answers no request.
+            // Read the revision from the database file, because a member that has started without a quorum answers no request.
             let database = blocking(|| driver.site_files()?.best_database(&*driver.etcd));
             outlook.copy = database.map(
                 |Database {
@@ -54,7 +57,7 @@ impl HubMachine {
         outlook
     }
 
-    /// Like [`Self::outlook`], for any hub. Returns `None` if that does not respond.
+    /// Like [`Self::outlook`], for any hub. Returns `None` if the hub does not respond.
     pub(crate) async fn outlook_of(&self, hub: &Machine) -> Option<Outlook> {
         if hub.key == self.local.me.key {
             Some(self.outlook().await)
@@ -75,10 +78,13 @@ impl HubMachine {
             .map_or(Epoch::ZERO, |(epoch, _)| epoch)
     }
 
-    /// Resets the hubs' built-in user if this machine's etcd rejects it. A thief may have changed all passwords, but etcd
-    /// also takes the common name of a certificate for a user. Fails if etcd does not respond.
+    /// Resets the hubs' built-in etcd user, if this machine's etcd rejects its login. Fails if etcd does not respond.
     ///
-    /// Only an operator's command or a new password may cause this: a hub that has missed one would bring the stolen one back.
+    /// A thief may have changed all passwords. But etcd also takes the common name of a certificate as a user, so the hub
+    /// can issue itself a certificate for `root`.
+    ///
+    /// Call this only for an operator's command or a new password. Otherwise a hub that has missed a new password would
+    /// bring the stolen password back.
     pub(crate) async fn restore_login(&self) -> Result<()> {
         const FILE: &str = "etcd-root.pem";
         let Some(config) = self

@@ -1,7 +1,8 @@
-//! Keeps one etcd member running and in its cluster.
+//! The duty that keeps one managed etcd member running and in its cluster. A machine has one for its site, and one for the arbiter.
 //!
-//! Each start asks the other machines first. If they have a quorum that does not list this member, or its files are
-//! missing or damaged, it joins them as a learner. That one path serves a new machine, a lost disk and a repair.
+//! Before each start, the duty asks the cluster's other machines. If they have a quorum that does not list this member, or
+//! if the member's files are missing or damaged, the member joins them as a learner. That one path serves a new machine, a
+//! lost disk and a repair. `plan` decides, and `drive` does the I/O.
 
 pub(super) mod drive;
 mod hand_over;

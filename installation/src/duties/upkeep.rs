@@ -1,4 +1,6 @@
-//! The small duties: applying the record to the node, and what a hub changes in the record by itself.
+//! Three small duties: applying a new record (the installation's list of machines) to the node, renewing the node's
+//! certificate, and the changes that a hub makes to the record without an operator. `plan` decides, and `drive` does the
+//! I/O.
 
 pub(super) mod drive;
 pub(crate) mod plan;

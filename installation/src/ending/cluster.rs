@@ -1,4 +1,8 @@
-//! Takes out of a site's cluster all that only a hub needs or understands. No hub may use the cluster any more.
+//! Turns a site's cluster into plain etcd, for `meridian leave --all`.
+//!
+//! Meridian leaves several things in a cluster that only a hub needs or understands: the leases of the hubs' election,
+//! leases with extended TTLs, its own keys, and its own users. These functions remove them. Call them only when no hub uses
+//! the cluster any more.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,13 +30,14 @@ use crate::{
     record::{self, Machine},
 };
 
-/// A hub renews its election lease four times a second. etcd rounds the remaining time down.
+/// An election lease that has not been renewed for this many seconds has no active hub. A hub renews the lease four times a
+/// second, and etcd rounds the remaining time down.
 const ELECTION_IDLE_S: i64 = 3;
 
 /// About what etcd stores for a revision besides the key and the value.
 const REVISION_BYTES: usize = 100;
 
-/// Enough for an election in etcd, after which a call is made again.
+/// The timeout of each call. It is enough for an election in etcd, after which a call is made again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What [`make_plain`] has done.
@@ -40,7 +45,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct PlainCluster {
     /// The number of leases that have got their original TTL back.
     pub restored_leases: u64,
-    /// The hexadecimal ids of the leases that have not, because they have a key of more than 300 KiB.
+    /// The hexadecimal ids of the leases that keep their extended TTL, because they have a key of more than 300 KiB.
     pub extended_leases: Vec<String>,
     /// The number of keys that remain under `meridian/`. They hold the data of the other protocols' clients.
     pub kept_keys: i64,
@@ -57,13 +62,13 @@ pub async fn has_active_hub(cluster: &Cluster) -> Result<bool> {
     Ok(false)
 }
 
-/// Takes the members of these `machines` out of a managed cluster. It can be repeated.
+/// Takes the members of these `machines` out of a managed cluster. The call can be repeated.
 ///
-/// A machine that has missed the end would otherwise find its cluster again, and run a hub on it.
+/// A machine that has missed the end of the installation would otherwise find its cluster again, and run a hub on it.
 pub async fn remove_members(cluster: &Cluster, machines: &[&Machine]) -> Result<()> {
     for member in within(CALL_TIMEOUT, cluster.members()).await? {
         let name = split_name(&member.name).0;
-        if machines.iter().any(|one| one.member_name() == name) {
+        if machines.iter().any(|machine| machine.member_name() == name) {
             let removed = remove_member(cluster, member.id).await;
             removed.with_context(|| format!("cannot remove the etcd member {name}"))?;
         }
@@ -71,8 +76,9 @@ pub async fn remove_members(cluster: &Cluster, machines: &[&Machine]) -> Result<
     Ok(())
 }
 
-/// Revokes the leases of the hub election. With `closed_to`, leaves one that keeps the hubs of that region from ever serving
-/// again. It can be repeated.
+/// Revokes the leases of the hubs' election. The call can be repeated.
+///
+/// With `closed_to`, this leaves a special election lease that keeps the hubs of that region from ever serving again.
 pub async fn end_election(cluster: &Cluster, closed_to: Option<&str>) -> Result<()> {
     for id in election_leases(cluster).await? {
         within(CALL_TIMEOUT, cluster.lease_revoke(id)).await?;
@@ -83,12 +89,16 @@ pub async fn end_election(cluster: &Cluster, closed_to: Option<&str>) -> Result<
     }
 }
 
-/// Fails if [`make_plain`] would fill the cluster's quota. etcd reports that only since 3.6.
+/// Fails if [`make_plain`] would fill the cluster's quota. etcd reports its quota only since version 3.6, so older versions
+/// always pass.
 pub async fn check_room(cluster: &Cluster) -> Result<()> {
     let status = within(CALL_TIMEOUT, cluster.status()).await?;
     // Each key with an extended lease is written twice.
     let needed = |leased: i64| status.db_in_use + 2 * leased;
-    let Some(quota) = status.db_quota.filter(|it| needed(status.db_in_use) > *it) else {
+    let Some(quota) = status
+        .db_quota
+        .filter(|quota| needed(status.db_in_use) > *quota)
+    else {
         return Ok(());
     };
     let mut by_lease = BTreeMap::<LeaseId, usize>::new();
@@ -117,7 +127,7 @@ pub async fn check_room(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Gives the leases their original TTLs, and deletes the installation's own keys. It can be repeated.
+/// Gives the leases their original TTLs, and deletes the installation's own keys. The call can be repeated.
 pub async fn make_plain(
     cluster: &Cluster,
     progress: &(dyn Fn(PromoteProgress) + Sync),
@@ -127,7 +137,7 @@ pub async fn make_plain(
         logical: None,
     };
     let promoted = match promote::run(cluster, &options, progress).await {
-        // That promotion may be from before the cluster was adopted.
+        // The marker of a promotion may be from before Meridian adopted the cluster. Delete the marker, and promote again.
         Err(PromoteError::AlreadyPromoted) => {
             delete(cluster, &[KeyRange::prefix(reserved::PROMOTION)]).await?;
             promote::run(cluster, &options, progress).await
@@ -164,7 +174,7 @@ pub async fn make_plain(
     })
 }
 
-/// Deletes the built-in users and roles. It can be repeated, also if `cluster` logs in as the last of those users.
+/// Deletes the built-in users and roles. The call can be repeated, even if `cluster` logs in as the user that is deleted last.
 pub async fn delete_own_users(cluster: &Cluster) -> Result<()> {
     let changes = [
         UserChange::DeleteUser(FRONTEND_USER.to_owned()),

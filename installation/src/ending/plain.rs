@@ -1,5 +1,6 @@
-//! The script that starts a managed member as plain etcd. That serves the clients of the machine's gateway: it has the same
-//! port and the same certificates.
+//! Writes the script that starts a machine's managed etcd member as plain etcd, after `meridian leave --all`.
+//!
+//! The plain etcd takes over the port and the certificates of the machine's gateway, so the gateway's clients keep working.
 
 use std::path::Path;
 
@@ -21,7 +22,7 @@ pub const PLAIN_ETCD_SCRIPT: &str = "run-etcd";
 /// The CAs of the clients of plain etcd.
 const CLIENT_CAS: &str = "etcd-clients-ca.crt";
 
-/// Nothing renews the machine's certificate any more, so it gets this much longer than usual.
+/// Nothing renews the machine's certificate any more, so its last certificate is valid for this many days longer than usual.
 const CERTIFICATE_DAYS: i64 = 3_650;
 
 /// Writes the script and its files. Returns the command that runs it, unless the site's etcd is external.
@@ -74,19 +75,23 @@ fn client_flags(dir: &Directory, conf: &Conf) -> Result<Vec<String>> {
     };
     flags.push(format!("--cert-file={}", tls.identity.cert.display()));
     flags.push(format!("--key-file={}", tls.identity.key.display()));
-    // With a CA, etcd demands a certificate of every client. So clients that have only a password work only without one.
+    // Configure a client CA only if certificates were required before. With a CA, etcd demands a certificate from every
+    // client, which would lock out the clients that have only a password.
     let has_certificate_users = gateway.auth.client_cert_auth;
     let needs_certificates = has_certificate_users || tls.client_auth == Some(ClientAuth::Required);
-    if let Some(ca) = tls.client_ca.as_ref().filter(|_| needs_certificates) {
+    if needs_certificates && let Some(ca) = &tls.client_ca {
         dir.write(CLIENT_CAS, trusted_clients(ca, tls)?)?;
         let file = dir.path(CLIENT_CAS);
         flags.push(format!("--trusted-ca-file={}", file.display()));
-        flags.extend(has_certificate_users.then(|| "--client-cert-auth".to_owned()));
+        if has_certificate_users {
+            flags.push("--client-cert-auth".to_owned());
+        }
     }
     Ok(flags)
 }
 
-/// etcd serves JSON by calling itself with its own certificate, so it must trust that one too.
+/// Returns the clients' CAs, followed by etcd's own certificate. etcd serves JSON by calling itself with that certificate,
+/// so it must trust that certificate too.
 fn trusted_clients(ca: &Path, tls: &ServerTls) -> Result<String> {
     let read = |path: &Path| {
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))

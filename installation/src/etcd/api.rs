@@ -1,4 +1,6 @@
-//! What the driver needs from etcd: its programs, a running member, and calls to a member.
+//! The traits through which the machine's duties use etcd: its programs, a running process, and calls to a member.
+//!
+//! `process.rs` and `client.rs` implement them for the real etcd, and the simulation implements them with a model.
 
 use std::{path::Path, time::Duration};
 
@@ -10,13 +12,13 @@ use meridian_runtime::address::HostPort;
 
 use super::config::{Access, Launch, split_name};
 
-/// The limit for a connection and its first response, and again for a read. Each takes up to six round trips.
+/// The timeout for a connection and its first response, and again for a read. Each takes up to six round trips.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The limit of other calls. etcd itself gives up on a proposal after 7 s.
+/// The timeout of other calls. etcd itself gives up on a proposal after 7 s.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// etcd takes up to 7 s to hand over its leadership, and as long to end its streams.
+/// How long etcd gets to stop. It takes up to 7 s to hand over its leadership, and as long again to end its streams.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[async_trait]
@@ -29,13 +31,13 @@ pub(crate) trait Etcd: Send + Sync {
 
     async fn spawn(&self, launch: &Launch, start: Start) -> Result<Box<dyn Process>>;
 
-    /// Creates the data directory `to` from a database file. Its cluster has a new id, and only this member.
+    /// Creates the data directory `to` from a database file. The resulting cluster has a new id, and only this member.
     async fn restore(&self, launch: &Launch, database: &Path, to: &Path) -> Result<()>;
 
     /// Fails if [`Self::restore`] lacks its program.
     async fn check_restore_tool(&self, launch: &Launch) -> Result<()>;
 
-    /// Returns the revision in a database file, if that can be read. Blocks.
+    /// Returns the revision in a database file, if the file can be read. Blocks.
     fn revision(&self, database: &Path) -> Option<Revision>;
 
     /// Returns a connection that is closed when it is dropped.
@@ -45,28 +47,28 @@ pub(crate) trait Etcd: Send + Sync {
 /// How a member finds its cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Start {
-    /// From its data directory.
+    /// The member continues from its data directory.
     Resume,
-    /// It creates an empty one.
+    /// The member creates an empty cluster.
     Empty,
-    /// From this member list, to which it has just been added.
+    /// The member joins the cluster with this member list, to which it has just been added.
     Join(Vec<MemberInfo>),
 }
 
-/// A member's process. Dropping it kills it.
+/// A member's process. Dropping this value kills the process.
 #[async_trait]
 pub(crate) trait Process: Send + Sync {
-    /// Waits until it ends. Cancel-safe.
+    /// Waits until the process ends. Cancel-safe.
     async fn wait(&mut self);
 
-    /// Returns why it has ended, if it has.
+    /// Returns why the process has ended, or `None` if it still runs.
     fn exit(&mut self) -> Option<Exit>;
 
-    /// Returns the version of the installed program, if that differs from the running one.
+    /// Returns the version of the installed program, if that differs from the running version.
     async fn new_version(&mut self) -> Result<Option<String>>;
 
-    /// Stops it, and kills it after `limit`. Returns whether it has ended in order, and so has written everything to
-    /// its database file.
+    /// Stops the process, and kills it after `limit`. Returns whether etcd has shut down cleanly, and so has written
+    /// everything to its database file.
     async fn stop(&mut self, limit: Duration) -> bool;
 }
 
@@ -81,25 +83,25 @@ pub(crate) struct Exit {
 pub(crate) trait Client: Send + Sync {
     async fn status(&self) -> Result<Status>;
 
-    /// Fails unless the member is a voter in a quorum.
+    /// Returns the cluster's id and members. Fails unless the member is a voter in a quorum.
     async fn view(&self) -> Result<View>;
 
-    /// Returns the new member list.
+    /// Adds a learner, and returns the new member list.
     async fn add_learner(&self, peer_url: String) -> Result<Vec<MemberInfo>>;
 
     async fn promote(&self, id: u64) -> Result<()>;
 
     async fn remove(&self, id: u64) -> Result<()>;
 
-    /// Makes the voter `id` the leader, if this member is. Returns whether it was.
+    /// Makes the voter `id` the leader, if this member is the leader. Returns whether this member was the leader.
     async fn hand_over_leadership(&self, id: u64) -> Result<bool>;
 
     async fn set_peer_url(&self, id: u64, url: String) -> Result<()>;
 
-    /// Whether this client may do what `root` may. Fails if the member does not say.
+    /// Whether this client has the rights of `root`. Fails if the member gives no answer.
     async fn is_root(&self) -> Result<bool>;
 
-    /// Gives a built-in user its current password and its role, whatever it has now.
+    /// Gives a built-in user its current password and its role, whatever password and roles it has now.
     async fn reset_user(&self, login: &Credentials) -> Result<()>;
 }
 
@@ -126,6 +128,7 @@ impl View {
             .find(|member| member.peer_urls.contains(&url) || member.name == launch.member_name())
     }
 
+    /// Whether all members that have started belong to this generation of the cluster. A member's name contains its generation.
     pub(crate) fn is_of(&self, generation: i64) -> bool {
         let mut started = self.members.iter().filter(|member| !member.name.is_empty());
         started.all(|member| split_name(&member.name).1 == generation)
@@ -136,7 +139,7 @@ impl View {
     }
 }
 
-/// Returns `None` for a member that has never started.
+/// Returns the member's client address, or `None` for a member that has never started.
 pub(crate) fn client_address(member: &MemberInfo) -> Option<HostPort> {
     let url = member.client_urls.first()?;
     url.strip_prefix("https://")?.parse().ok()

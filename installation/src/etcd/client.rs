@@ -1,4 +1,4 @@
-//! Reads and changes the member list of a managed cluster.
+//! The client for one member of a managed etcd cluster. The machine's duties use it to read and change the member list.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -75,10 +75,11 @@ impl Client for Connection {
     }
 
     async fn view(&self) -> Result<View> {
-        // The handshakes with a far member must not use up the time of the reads.
+        // Connect with a separate call, so that the handshakes with a distant member do not use up the timeout of the reads.
         self.status().await?;
         let read = async {
-            // `read_index` would give up after a second, which a far follower can need.
+            // A linearizable read proves that the member has a quorum. Use a plain `get`, because `read_index` would give
+            // up after a second, and a distant follower can need longer.
             let ((header, _), members) =
                 tokio::try_join!(self.cluster.get(&[0]), self.cluster.members())?;
             Ok(View {
@@ -149,7 +150,7 @@ impl Client for Connection {
 
     async fn reset_user(&self, login: &Credentials) -> Result<()> {
         let reset = async {
-            // Without its hash, the user is created again.
+            // Pass no password hashes. Without its hash, the user is created again.
             let users = Users {
                 inventory: self.cluster.auth_inventory().await?,
                 ..Users::default()
@@ -165,8 +166,9 @@ pub(crate) async fn remove_member(cluster: &Cluster, id: u64) -> Result<()> {
     let request = MemberRemoveRequest { id };
     let call = cluster.call(Method::ClusterMemberRemove, &request);
     within::<()>(CALL_TIMEOUT, call).await?;
-    // etcd stores that the removal is committed only with its next log entry, which listing the alarms is. A last
-    // member that is killed before that needs the removed one's vote for ever. This fails if it removed itself.
+    // Cause one more Raft entry, by listing the alarms. etcd stores that the removal is committed only with its next
+    // entry. If the last member were killed before that, it would need the removed member's vote for ever. The call fails
+    // if the member has removed itself, so its result is ignored.
     let entry = cluster.call::<()>(Method::MaintenanceAlarm, &());
     let _ = within(PROBE_TIMEOUT, entry).await;
     Ok(())

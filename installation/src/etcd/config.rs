@@ -1,4 +1,7 @@
-//! What a managed member is, and the flags that follow from it.
+//! The configuration of a managed etcd member (one that Meridian runs), and the command-line flags that follow from it.
+//!
+//! A machine has up to two members: one of its site's cluster, and one of the arbiter. `directory/layout.rs` derives their
+//! configuration from the installation's list of machines.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -25,7 +28,7 @@ const RESERVE_BYTES: u64 = 1 << 30;
 
 /// Returns the quota in bytes that the hub enforces for a site's member with these additional `flags`.
 ///
-/// With `None`, the flag is left to etcd: it disables the quota, or is not a decimal number.
+/// Returns `None` if the operator's flag disables the quota or is not a decimal number. That flag is then left to etcd.
 pub fn space_quota(flags: &[String]) -> Option<u64> {
     let mut values = flags
         .iter()
@@ -39,7 +42,8 @@ pub fn space_quota(flags: &[String]) -> Option<u64> {
     }
 }
 
-/// Returns the flag for etcd's own limit. A database that already exceeds the quota gets the whole reserve too.
+/// Returns the flag for etcd's own limit, which is above the quota that the hub enforces. A database that already exceeds
+/// the quota also gets the whole reserve.
 fn limit_flag(flags: &[String], database_bytes: u64) -> Option<String> {
     let limit = space_quota(flags)?.max(database_bytes) + RESERVE_BYTES;
     Some(format!("{QUOTA_FLAG}{limit}"))
@@ -76,7 +80,7 @@ impl Kind {
 /// What a machine's settings contribute to its members.
 #[derive(Clone, Default)]
 pub struct MemberOptions {
-    /// The etcd program, unless it is the one of the package or in PATH.
+    /// The etcd program, unless it is the program in Meridian's package or in `PATH`.
     pub binary: Option<PathBuf>,
     /// More flags for the site's member.
     pub flags: Vec<String>,
@@ -93,7 +97,7 @@ pub struct MemberConfig {
     pub others: Vec<HostPort>,
     /// The names or peer URLs of members to remove from the cluster.
     pub removed: Vec<String>,
-    /// A change restarts the cluster's members, one at a time.
+    /// When this number changes, the cluster's members restart, one at a time.
     pub restart_version: i64,
     /// A user with the role root, if the cluster has users.
     pub login: Option<Credentials>,
@@ -123,9 +127,9 @@ pub struct Launch {
 /// A node's members.
 #[derive(Clone, Default)]
 pub struct Members {
-    /// That of its site's cluster.
+    /// The member of the site's cluster.
     pub site: Option<MemberConfig>,
-    /// That of the arbiter.
+    /// The member of the arbiter.
     pub arbiter: Option<MemberConfig>,
 }
 
@@ -158,7 +162,7 @@ impl MemberConfig {
     }
 }
 
-/// Splits the name of a member into that of its machine and its generation.
+/// Splits the name of a member into the name of its machine and its generation.
 pub(crate) fn split_name(member: &str) -> (&str, i64) {
     let parts = member.rsplit_once('/');
     let parts = parts.and_then(|(machine, generation)| Some((machine, generation.parse().ok()?)));
@@ -166,7 +170,7 @@ pub(crate) fn split_name(member: &str) -> (&str, i64) {
 }
 
 impl Launch {
-    /// The name in the cluster. It shows the generation to machines that want to join.
+    /// The member's name in the cluster. The name includes the generation, so that machines that want to join can check it.
     pub(crate) fn member_name(&self) -> String {
         match self.generation {
             0 => self.name.clone(),
@@ -178,8 +182,8 @@ impl Launch {
         format!("https://{}", self.peer)
     }
 
-    /// The flags for etcd 3.`minor`, apart from the data directory and the initial cluster. It gets sockets in
-    /// `socket_dir`.
+    /// Returns the flags for etcd 3.`minor`, apart from the data directory and the initial cluster. If `socket_dir` is
+    /// given, etcd also listens on Unix sockets there.
     pub(super) fn arguments(
         &self,
         minor: u32,
@@ -196,14 +200,17 @@ impl Launch {
             "--enable-grpc-gateway=false".to_owned(),
             "--logger=zap".to_owned(),
         ];
-        // On a TLS port that also serves HTTP, etcd needs half as much CPU again per write. Early releases of 3.5 lack the flag.
-        if let Some(url) = socket_url(HTTP_SOCKET).filter(|_| minor >= 6) {
+        // Move HTTP to a socket of its own. On a TLS port that also serves HTTP, etcd needs 50 % more CPU time per write.
+        // Early releases of 3.5 lack this flag.
+        if minor >= 6
+            && let Some(url) = socket_url(HTTP_SOCKET)
+        {
             flags.push(format!("--listen-client-http-urls={url}"));
         }
         flags.extend(self.tls_flags("", "client"));
         flags.extend(self.member_flags(minor));
         if self.kind == Kind::Site {
-            // etcd uses the last occurrence of a flag.
+            // This overrides the operator's quota flag, because etcd uses the last occurrence of a flag.
             flags.extend(limit_flag(&self.flags, database_bytes));
         }
         flags
@@ -228,18 +235,19 @@ impl Launch {
         flags
     }
 
-    /// The flags that do not concern the client port. The operator's come last, so that they override the others.
+    /// The flags that do not concern the client port. The operator's flags come last, so that they override the other flags.
     fn member_flags(&self, minor: u32) -> Vec<String> {
         let limit = match self.kind {
             // etcd's default request size plus 4 KiB for the mirror's guard.
             Kind::Site => "--max-request-bytes=1577000",
             Kind::Arbiter => "--auto-compaction-retention=1h",
         };
-        // Behind NAT a peer's source address is not in its certificate.
+        // The check of a peer's address is skipped below, because behind NAT a peer's source address is not in its
+        // certificate. Before 3.6, that flag has a prefix.
         let prefix = if minor < 6 { "experimental-" } else { "" };
         let mut flags = vec![
             format!("--name={}", self.member_name()),
-            // The host in the peer URL may be a placeholder.
+            // Listen on the host of the client address, because the host in the peer URL may be a placeholder that no machine has.
             format!(
                 "--listen-peer-urls={}",
                 listen_url(&self.client, self.peer.port())
@@ -277,7 +285,7 @@ impl Launch {
     }
 }
 
-/// Listens on the advertised address if this machine has it, and otherwise on all addresses.
+/// Returns the URL to listen on: the advertised address if this machine has that address, and otherwise all addresses.
 fn listen_url(address: &HostPort, port: u16) -> String {
     let local = address.ip().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let any = match address.ip() {

@@ -1,4 +1,6 @@
-//! Replaces the data of a cluster that the operator runs, with `move.repair_command`.
+//! Runs the operator's `move.repair_command`, which replaces the data of an etcd cluster that Meridian does not manage.
+//!
+//! A repair prepares a snapshot, and passes its path to the command in `MERIDIAN_SNAPSHOT`.
 
 use std::{
     fs::{self, File},
@@ -21,7 +23,9 @@ pub(crate) struct RepairCommand {
 }
 
 impl RepairCommand {
-    /// Fails while an earlier run still uses the files. A command that outlives its node inherits this lock.
+    /// Locks the working directory. Fails while an earlier run of the command still uses the files.
+    ///
+    /// The command inherits this lock, so the lock also holds if the command outlives its node.
     pub(crate) fn lock(&self) -> Result<File> {
         let lock =
             fs::create_dir_all(&self.work).and_then(|()| File::create(self.work.join("lock")));

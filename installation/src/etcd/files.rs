@@ -1,13 +1,17 @@
-//! The files of a managed member. Every change is one rename, so a crash at any point leaves a usable state.
+//! The directory of a managed etcd member, and the operations that replace its data or set it aside.
+//!
+//! Every change is committed by one rename, so a crash at any point leaves a usable state. Data that may be the last copy
+//! of a write is never deleted before an operator has acknowledged it. A *generation* identifies a cluster, and changes
+//! when a recovery replaces that cluster.
 //!
 //! | name | contents |
 //! |---|---|
 //! | `data` | etcd's data directory. Its file `generation` names the cluster that it belongs to |
-//! | `next`, `next-saved`, `next-recovered` | a complete replacement for `data`. The name says where `data` goes |
+//! | `next`, `next-saved`, `next-recovered` | a complete replacement for `data`. The name says where the old `data` goes |
 //! | `previous` | the last `data` that was replaced |
 //! | `before-recovery` | the `data` from whose database the last recovery has founded a cluster |
 //! | `kept-N` | a replaced `data` that may have the last copy of a write, until an operator acknowledges it |
-//! | `permit`, `permit-GENERATION` | allows the member to found that cluster once |
+//! | `permit`, `permit-GENERATION` | allows the member to found the cluster of that generation once |
 //! | `others` | the client addresses of the other members, as last seen |
 //! | `offered.db`, `restored.db` | a database from `meridian restore`, before and after the node has accepted it |
 //! | `work`, `founded`, `trial` | temporary files |
@@ -32,7 +36,7 @@ pub(super) const DATABASE: &str = "member/snap/db";
 pub(crate) const OFFERED: &str = "offered.db";
 pub(crate) const RESTORED: &str = "restored.db";
 
-/// The generation of the cluster that [`RESTORED`] is meant for. Missing after `init`.
+/// The file with the generation of the cluster that [`RESTORED`] is meant for. The file is missing after `meridian init`.
 const RESTORED_FOR: &str = "restored.generation";
 const PREVIOUS: &str = "previous";
 const BEFORE_RECOVERY: &str = "before-recovery";
@@ -41,26 +45,27 @@ const KEPT: [&str; 2] = ["kept-1", "kept-2"];
 /// Where the data of a new cluster comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// It has none: the first home, or the arbiter.
+    /// The cluster starts without data. This is for the first home, and for the arbiter.
     Empty,
-    /// The home's snapshot: a standby site.
+    /// The home's snapshot. This is for a standby site.
     Snapshot,
     /// The member's own data, whose cluster has lost its quorum.
     OwnData,
-    /// Data that the member has set aside, because it has no other.
+    /// Data that the member has set aside earlier. It is used only if the member has no other data.
     SetAside,
     /// The database from `meridian restore`.
     Restored,
 }
 
-/// Where a replaced data directory goes, and so what may delete it.
+/// Where a replaced data directory goes, which determines what may delete it.
 #[derive(Clone, Copy)]
 pub(crate) enum Aside {
-    /// Any later replacement.
+    /// Any later replacement deletes the directory.
     Previous,
-    /// Nothing, until an operator has acknowledged it.
+    /// Nothing deletes the directory until an operator has acknowledged it.
     Kept,
-    /// Only the next recovery. Its Raft log may end with writes whose commit the member never learned of.
+    /// Only the next recovery deletes the directory. Its Raft log may end with writes that were committed without this
+    /// member learning of the commit.
     BeforeRecovery,
 }
 
@@ -69,7 +74,7 @@ impl Aside {
         if keep { Self::Kept } else { Self::Previous }
     }
 
-    /// The name of the replacement while it waits for that.
+    /// The name that the new data directory has until the old directory has been moved to this place.
     fn next_name(self) -> &'static str {
         match self {
             Self::Previous => "next-saved",
@@ -82,7 +87,7 @@ impl Aside {
 /// What is on a member's disk.
 #[derive(Default)]
 pub(crate) struct Contents {
-    /// Whether etcd would continue from `data`. Otherwise it would start a new member.
+    /// Whether etcd would continue from `data`. Otherwise etcd would start as a new member.
     pub(crate) has_data: bool,
     /// The generation of `data`.
     pub(crate) generation: i64,
@@ -96,7 +101,7 @@ pub(crate) struct Contents {
 pub(crate) struct Database {
     pub(crate) path: PathBuf,
     pub(crate) revision: Revision,
-    /// `None` if it has been set aside.
+    /// The generation of the data, or `None` if the data has been set aside.
     pub(crate) generation: Option<i64>,
 }
 
@@ -108,7 +113,7 @@ pub(crate) struct MemberFiles {
 }
 
 impl MemberFiles {
-    /// `dir` has all the machine's members.
+    /// Refers to the directory of the member of this `kind`. `dir` is the directory of all the machine's members.
     pub(crate) fn new(disk: &Arc<dyn Disk>, dir: &Path, kind: Kind) -> Self {
         Self {
             disk: disk.clone(),
@@ -136,15 +141,20 @@ impl MemberFiles {
         }
     }
 
-    /// Returns the member's database. If it has none with any write, returns the longest one that it has set aside:
-    /// the cluster that it wanted to join may have been lost before it got the data.
+    /// Returns the member's database. If that is missing or has no write, returns the set-aside database with the highest revision.
+    ///
+    /// A member sets its data aside to join a cluster, and that cluster may have been lost before the member got the new data.
     pub(crate) fn best_database(&self, etcd: &dyn Etcd) -> Option<Database> {
         let read = |name| {
             let path = self.database(name);
             Some(Database {
                 revision: etcd.revision(&path).filter(|at| at.get() > 1)?,
                 path,
-                generation: (name == DATA).then(|| self.generation(DATA)),
+                generation: if name == DATA {
+                    Some(self.generation(DATA))
+                } else {
+                    None
+                },
             })
         };
         let set_aside = KEPT
@@ -154,7 +164,8 @@ impl MemberFiles {
         read(DATA).or_else(|| set_aside.max_by_key(|database| database.revision))
     }
 
-    /// Allows the member to found the cluster of `generation` once, unless it has a permit or data for that.
+    /// Writes the permit that allows the member to found the cluster of `generation` once. Does nothing if the member
+    /// already has a permit or data for that generation.
     pub(crate) fn grant(&self, origin: Origin, generation: i64) -> Result<()> {
         self.checked(self.disk.create_dir(&self.dir))?;
         let has_data = !self.is_empty() && self.generation(DATA) == generation;
@@ -180,13 +191,14 @@ impl MemberFiles {
         self.remove(&permit_file(generation))
     }
 
-    /// Makes `database` the one from which the cluster of `generation` is restored.
+    /// Makes `database` the file from which the cluster of `generation` is restored.
     pub(crate) fn begin_restore(&self, database: &Path, generation: i64) -> Result<()> {
         self.write(RESTORED_FOR, &generation.to_string())?;
         self.rename(database, RESTORED)
     }
 
-    /// Deletes the database from which that cluster was restored, unless a repeated command has since brought another.
+    /// Deletes the database from which the cluster of `generation` was restored, unless a repeated command has since
+    /// brought another database.
     pub(crate) fn finish_restore(&self, generation: i64) -> Result<()> {
         match self.read(RESTORED_FOR).parse::<i64>() {
             Ok(wanted) if wanted != generation => Ok(()),
@@ -194,7 +206,7 @@ impl MemberFiles {
         }
     }
 
-    /// Lets the member found that cluster from the home's data, instead of from a restored database.
+    /// Lets the member found the cluster of `generation` from the home's data, instead of from a restored database.
     pub(crate) fn cancel_restore(&self, generation: i64) -> Result<()> {
         if self.permit(generation) != Some(Origin::Restored) {
             return Ok(());
@@ -204,7 +216,7 @@ impl MemberFiles {
     }
 
     pub(crate) fn save_others(&self, others: &[HostPort]) -> Result<()> {
-        let lines = others.iter().map(|other| format!("{other}\n"));
+        let lines = others.iter().map(|address| format!("{address}\n"));
         self.write("others", &lines.collect::<String>())
     }
 
@@ -221,7 +233,7 @@ impl MemberFiles {
         all.filter(|path| self.exists(path)).collect()
     }
 
-    /// Fails if `data` could not be kept.
+    /// Fails if `data` could not be kept for an operator, because both `kept-N` names are in use.
     pub(crate) fn check_room(&self) -> Result<()> {
         if !self.is_empty() {
             self.free_name()?;
@@ -229,7 +241,7 @@ impl MemberFiles {
         Ok(())
     }
 
-    /// Turns the kept directories into the previous one.
+    /// Renames the kept directories to `previous`, so that the next replacement may delete them.
     pub(crate) fn acknowledge(&self) -> Result<()> {
         self.kept().iter().try_for_each(|kept| {
             self.remove(PREVIOUS)?;
@@ -237,7 +249,8 @@ impl MemberFiles {
         })
     }
 
-    /// Leaves an empty `data` of `generation`. With `keep`, nothing deletes the old one until it is acknowledged.
+    /// Sets the data aside, and leaves an empty `data` of `generation`. With `keep`, nothing deletes the old data until an
+    /// operator has acknowledged it.
     pub(crate) fn clear(&self, generation: i64, keep: bool) -> Result<()> {
         self.set_aside(Aside::kept_if(keep))?;
         self.set_generation(&self.path(DATA), generation)

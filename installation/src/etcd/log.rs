@@ -1,4 +1,6 @@
-//! Copies a member's warnings and errors from its log file to the node's log.
+//! Copies the warnings and errors of a managed etcd member from its log file to the node's log.
+//!
+//! Expected messages are skipped, and each other message is copied at most once a minute, so that etcd cannot flood the node's log.
 
 use std::{
     collections::BTreeMap,
@@ -9,17 +11,19 @@ use std::{
 
 use serde::Deserialize;
 
-/// etcd repeats a message for each request or attempt, and clients can cause some of them.
+/// How long a copied message is not copied again. etcd repeats a message for each request or attempt, and clients can cause
+/// some messages.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const MESSAGES_MAX: usize = 32;
 
-/// Of a larger burst, only the end is read.
+/// The most bytes that are read at once. If more were written, only the end is read.
 const READ_BYTES_MAX: u64 = 256 << 10;
 const FIELD_CHARS_MAX: usize = 300;
 
-/// The starts of the messages that a healthy member writes when it starts, joins or stops, and of those that only repeat another.
+/// The beginnings of the messages that are not copied. A healthy member writes them when it starts, joins or stops, or they
+/// only repeat another message.
 const EXPECTED: [&str; 13] = [
-    // The hub tests whether a call needs a login.
+    // The hub causes this message when it tests whether a call needs a login.
     "cannot find a user for permission check",
     "Validation on configuration change failed",
     "closed TCP streaming connection",
@@ -35,7 +39,7 @@ const EXPECTED: [&str; 13] = [
     "simple token is not cryptographically signed",
 ];
 
-/// A line of etcd's log. Its other fields can contain keys and tokens.
+/// The fields of a line of etcd's log that may be copied. The other fields can contain keys and tokens.
 #[derive(Deserialize)]
 struct Entry {
     level: String,
@@ -93,7 +97,7 @@ impl LogForwarder {
         if log.read_exact_at(&mut bytes, start).is_err() {
             return Vec::new();
         }
-        // etcd may still be writing the last line.
+        // Stop at the last newline, because etcd may still be writing the last line.
         bytes.truncate(
             bytes
                 .iter()
@@ -108,7 +112,7 @@ impl LogForwarder {
     }
 
     fn admit(&mut self, entry: &Entry, now: Instant) -> bool {
-        // Warnings must leave room for errors.
+        // Warnings may use only half of the limit, so that there is always room for errors.
         let room = match &*entry.level {
             "debug" | "info" => 0,
             "warn" => MESSAGES_MAX / 2,

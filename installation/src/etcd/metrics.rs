@@ -1,4 +1,4 @@
-//! Reads the metrics of a machine's members, so that the node can serve them with its own.
+//! Reads the Prometheus metrics of the machine's managed etcd members, so that the node can serve them together with its own.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,15 +21,15 @@ use tokio_rustls::TlsConnector;
 
 use super::config::{HTTP_SOCKET, Kind, MemberConfig, Members, space_quota};
 
-/// A frozen member must not cost the node its own metrics.
+/// The timeout for one member. A frozen member must not keep the node from serving its own metrics.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Anyone may read the metrics, so this limits what they can make etcd do.
+/// How long a result is reused. Anyone may read the node's metrics, so this limits the work that they can cause in etcd.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 
-/// The families that are passed on. Those of etcd's process would collide with the node's.
+/// The prefixes of the metric families that are passed on. The metrics of etcd's process would collide with those of the node.
 const PREFIXES: [&str; 3] = ["etcd_", "grpc_server_", "os_fd_"];
 
 const QUOTA: &str = "etcd_server_quota_backend_bytes";
@@ -39,7 +39,7 @@ const QUOTA: &str = "etcd_server_quota_backend_bytes";
 pub(crate) struct Scraper(Mutex<Option<(Instant, String)>>);
 
 impl Scraper {
-    /// Leaves out a member that does not respond.
+    /// Returns the members' metrics as Prometheus text. A member that does not respond is left out.
     pub(crate) async fn text(&self, members: &Members, region: &str) -> String {
         let mut last = self.0.lock().await;
         if let Some((time, text)) = &*last
@@ -47,7 +47,7 @@ impl Scraper {
         {
             return text.clone();
         }
-        // A caller that goes away has used this second too.
+        // Update the time before the scrape, so that a caller that is cancelled also counts against the rate limit.
         last.get_or_insert_with(|| (Instant::now(), String::new()))
             .0 = Instant::now();
         let site = members.get(Kind::Site);
@@ -79,7 +79,7 @@ async fn scrape(member: Option<&MemberConfig>) -> String {
 }
 
 async fn fetch(MemberConfig { launch, router, .. }: &MemberConfig) -> Result<String> {
-    // A member that has this socket serves no HTTP on its port.
+    // Try the socket first, because a member that has this socket serves no HTTP on its port.
     let socket = launch.dir.join(launch.kind.name()).join(HTTP_SOCKET);
     if let Ok(stream) = UnixStream::connect(socket).await {
         return get(stream).await;
@@ -110,13 +110,16 @@ async fn get(stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<String> {
     tokio::join!(exchange, connection).0
 }
 
-/// The lines of each family of metrics. The text format allows only one group and one header for each.
+/// The lines of each metric family. The text format allows only one group of lines and one header per family, so the two
+/// members' lines have to be merged.
 #[derive(Default)]
 struct Families(BTreeMap<String, String>);
 
 impl Families {
-    /// Adds a member's `text`. etcd's usual rules aggregate `without (instance)`, so the only new label is the same for
-    /// all members of a `cluster`. `quota` is the one that the hub enforces, which is below etcd's own.
+    /// Adds a member's `text`, with a label for its `cluster`.
+    ///
+    /// That is the only new label, and it is the same for all members of a cluster, because etcd's usual alerting rules
+    /// aggregate `without (instance)`. `quota` replaces etcd's own quota with the lower quota that the hub enforces.
     fn add(&mut self, text: &str, cluster: &str, quota: Option<u64>) {
         for family in text.split("# HELP ") {
             if !PREFIXES.iter().any(|prefix| family.starts_with(prefix)) {

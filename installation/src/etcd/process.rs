@@ -1,4 +1,11 @@
-//! Finds etcd and runs it as a child process that ends with the node.
+//! Finds the etcd program, and runs it as a child process that ends with the node.
+//!
+//! An etcd that outlived its node would run without supervision, and two processes must never use one data directory. So:
+//!
+//! - The node starts etcd through its own program (see [`exec_if_child`]), which makes the kernel kill etcd when the node ends.
+//! - etcd inherits the lock on the member's directory, so the directory stays locked until etcd has ended.
+//!
+//! When etcd exits, its last fatal message decides whether its files count as damaged.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +51,7 @@ const INSTALL: &str = "Install Meridian's package, which contains etcd. Or insta
 const CHILD: &str = "exec-child";
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// Enough for a Go panic with all its goroutines.
+/// How much of the log's end is searched for the fatal message. This is enough for a Go panic with all its goroutines.
 const LOG_TAIL_BYTES: u64 = 1 << 20;
 
 /// Words in etcd's last message that indicate damaged files, and words that indicate another cause.
@@ -65,9 +72,9 @@ const NO_DAMAGE: [&str; 8] = [
 /// An etcd program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binary {
-    /// Its path.
+    /// The program's path.
     pub path: PathBuf,
-    /// Its version, such as `3.6.5`.
+    /// The program's version, such as `3.6.5`.
     pub version: String,
     /// The file's inode and time of change.
     stamp: Option<(u64, i64)>,
@@ -91,7 +98,7 @@ impl Binary {
         Ok(())
     }
 
-    /// Whether it differs from `version`, such as `3.6.5`, by at most the patch level.
+    /// Whether the program's version differs from `version`, such as `3.6.5`, by at most the patch level.
     pub fn has_minor_of(&self, version: &str) -> bool {
         minor(&self.version) == minor(version)
     }
@@ -131,7 +138,8 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
         .lines()
         .find_map(|line| line.strip_prefix("etcd Version: "));
     let version = version.unwrap_or("unknown").to_owned();
-    // After an upgrade of the package, the old node must still be able to start its member.
+    // Accept the package's own etcd in any version. After an upgrade of the package, the old node must still be able to
+    // start its member.
     let is_known = |minor| (5..=ETCD_MINOR_MAX).contains(&minor) || is_bundled(&path);
     if !minor(&version).is_some_and(is_known) {
         return Err(problem(format!("has version {version}")));
@@ -143,7 +151,7 @@ pub async fn find_etcd(binary: Option<&Path>) -> Result<Binary> {
     })
 }
 
-/// etcd's defaults. The hubs' own writes depend on them.
+/// Limits that the operator's flags must not lower. These are etcd's defaults, and the hubs' own writes depend on them.
 const LIMITS_MIN: [(&str, u64); 2] = [("--max-request-bytes=", 1_572_864), ("--max-txn-ops=", 128)];
 
 /// Checks that the etcd of [`find_etcd`] can parse `flags`, and that they lower no limit.
@@ -173,7 +181,8 @@ pub async fn check_flags(binary: Option<&Path>, flags: &[String]) -> Result<()> 
     Ok(())
 }
 
-/// etcd derives a cluster's id from the token, so members of an old cluster cannot connect to a new one.
+/// Returns a random cluster token. etcd derives a cluster's id from the token, so members of an old cluster cannot connect
+/// to a new cluster.
 pub(crate) fn cluster_token() -> String {
     format!("meridian-{:x}", fastrand::u64(..))
 }
@@ -188,9 +197,10 @@ fn command(program: &Path) -> Command {
     command
 }
 
-/// Becomes etcd if a node has started this process for that purpose, and otherwise returns `Ok`. Call it first in `main`.
+/// Replaces this process with etcd, if a node has started the process for that purpose. Otherwise returns `Ok`. Call this
+/// first in `main`.
 ///
-/// The step in between makes the kernel kill etcd when the node ends, even by SIGKILL.
+/// The intermediate process exists to ask the kernel to kill etcd when the node ends, even if the node ends by SIGKILL.
 pub fn exec_if_child() -> io::Result<()> {
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let [_, first, parent, program, flags @ ..] = &arguments[..] else {
@@ -200,6 +210,7 @@ pub fn exec_if_child() -> io::Result<()> {
         return Ok(());
     }
     meridian_runtime::os::end_with_parent()?;
+    // The node may have ended before the request to the kernel took effect.
     if *parent != *std::os::unix::process::parent_id().to_string() {
         return Err(io::Error::other("the node has ended"));
     }
@@ -208,15 +219,15 @@ pub fn exec_if_child() -> io::Result<()> {
 
 /// The etcd that is installed on this machine.
 pub(crate) struct StockEtcd {
-    /// By the member's directory.
+    /// The lock and the program of each member, by the member's directory.
     prepared: Mutex<BTreeMap<PathBuf, Prepared>>,
-    /// The URL of the proxy through which a member of the arbiter reaches the others. A gateway has none.
+    /// The URL of the proxy through which a member of the arbiter reaches the other members. A gateway has no proxy.
     proxy: Option<String>,
     tasks: TaskGroup,
 }
 
 struct Prepared {
-    /// Keeps other nodes out until it and all its copies are closed.
+    /// Keeps other nodes out of the directory until this file and all its copies are closed.
     lock: File,
     binary: Binary,
 }
@@ -259,7 +270,7 @@ impl Etcd for StockEtcd {
                     .is_none_or(|path| *path == binary.path)
         };
         let lock = match self.prepared(launch) {
-            // The directory may have been deleted.
+            // Check that the lock file still exists, because the directory may have been deleted.
             Ok(known) if dir.join("lock").exists() && is_current(&known.binary) => return Ok(()),
             Ok(known) if dir.join("lock").exists() => known.lock,
             Ok(_) | Err(_) => {
@@ -292,10 +303,10 @@ impl Etcd for StockEtcd {
             format!("--initial-cluster-state={state}"),
             format!("--initial-cluster-token={}", cluster_token()),
         ];
-        let proxy = self
-            .proxy
-            .as_deref()
-            .filter(|_| launch.kind == Kind::Arbiter);
+        let proxy = match launch.kind {
+            Kind::Arbiter => self.proxy.as_deref(),
+            Kind::Site => None,
+        };
         let child = ChildProcess::spawn(launch, self.prepared(launch)?, &flags, proxy);
         Ok(Box::new(child.with_context(|| {
             format!("cannot start etcd in {}", member_dir(launch).display())
@@ -333,8 +344,10 @@ impl Etcd for StockEtcd {
     }
 }
 
-/// Whether etcd could listen in `dir`. It reads the path from a list of URLs, the length of a socket's path is limited,
-/// and some file systems have no sockets.
+/// Whether etcd could listen on a Unix socket in `dir`.
+///
+/// There are three obstacles: etcd reads the path from a list of URLs, the length of a socket's path is limited, and some
+/// file systems have no sockets.
 fn allows_sockets(dir: &Path) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.".contains(c);
     let path = dir.join(GRPC_SOCKET);
@@ -373,7 +386,7 @@ struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts etcd. It inherits the lock, so that the directory stays locked until it has ended.
+    /// Starts etcd. The process inherits the lock, so that the directory stays locked until etcd has ended.
     fn spawn(
         launch: &Launch,
         Prepared { lock, binary }: Prepared,
@@ -394,6 +407,10 @@ impl ChildProcess {
         let absolute = std::path::absolute(&dir)?;
         let has_sockets = launch.kind == Kind::Site && allows_sockets(&absolute);
         let socket_dir = has_sockets.then_some(&*absolute);
+        let thread_limit = match launch.kind {
+            Kind::Arbiter => Some(("GOMAXPROCS", "1")),
+            Kind::Site => None,
+        };
         let child = command(&meridian_runtime::os::own_program()?)
             .args([CHILD, &std::process::id().to_string()])
             .arg(&binary.path)
@@ -401,13 +418,13 @@ impl ChildProcess {
             .arg(dir.join(DATA))
             .args(cluster_flags)
             .args(launch.arguments(minor, database_bytes, socket_dir))
-            // The arbiter has two keys. Further threads would only be woken to look for work.
-            .envs((launch.kind == Kind::Arbiter).then_some(("GOMAXPROCS", "1")))
+            // Limit the arbiter to one thread. It has only two keys, so further threads would only be woken to look for work.
+            .envs(thread_limit)
             .envs(proxy.map(|url| ("HTTPS_PROXY", url)))
             .stdin(lock)
             .stdout(Stdio::null())
             .stderr(log.try_clone()?)
-            // Ctrl-C must reach only the node, which stops etcd last.
+            // Give etcd its own process group. Ctrl-C must reach only the node, which stops etcd last.
             .process_group(0)
             .spawn()?;
         let cluster = launch.kind.name();
@@ -456,7 +473,7 @@ impl Process for ChildProcess {
         let _ = kill_process(pid, Signal::TERM);
         let ended = timeout(limit, self.child.wait()).await;
         let _ = self.child.kill().await;
-        // etcd raises the signal again after its shutdown.
+        // Death by SIGTERM counts as a clean exit, because etcd raises the signal again after its shutdown.
         let is_orderly = |status: std::process::ExitStatus| {
             std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::TERM.as_raw())
                 || status.success()
@@ -500,7 +517,7 @@ impl Process for ChildProcess {
     }
 
     async fn new_version(&mut self) -> Result<Option<String>> {
-        // Installing a package restarts nothing: its etcd starts with its node.
+        // A new etcd in Meridian's package restarts nothing. That etcd is used from the node's next start on.
         if !self.binary.has_changed() || is_bundled(&self.binary.path) {
             return Ok(None);
         }
@@ -513,20 +530,18 @@ impl Process for ChildProcess {
     }
 }
 
-/// The message of a line with which etcd or Go's runtime gives up.
+/// Returns the message if `line` is one with which etcd or Go's runtime gives up.
 fn fatal_message(line: &str) -> Option<String> {
     let Ok(entry) = serde_json::from_str::<serde_json::Value>(line) else {
-        let is_fatal = ["panic: ", "fatal error: ", "flag provided", "error: "];
-        return is_fatal
-            .iter()
-            .any(|start| line.starts_with(start))
-            .then(|| line.to_owned());
+        let starts = ["panic: ", "fatal error: ", "flag provided", "error: "];
+        let is_fatal = starts.iter().any(|start| line.starts_with(start));
+        return is_fatal.then(|| line.to_owned());
     };
     let parts = ["msg", "error"]
         .into_iter()
         .filter_map(|field| entry[field].as_str());
-    matches!(entry["level"].as_str(), Some("fatal" | "panic"))
-        .then(|| parts.collect::<Vec<_>>().join(": "))
+    let is_fatal = matches!(entry["level"].as_str(), Some("fatal" | "panic"));
+    is_fatal.then(|| parts.collect::<Vec<_>>().join(": "))
 }
 
 #[cfg(test)]

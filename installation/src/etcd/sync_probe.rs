@@ -1,4 +1,7 @@
-//! Measures how long the disk of a machine's members needs for an `fsync`. etcd waits for one in every write.
+//! Measures how long an `fsync` takes on the disk of the machine's etcd members. etcd waits for an `fsync` in every write.
+//!
+//! A thread writes and syncs a small file once a second. A machine whose disk is slow gives up etcd's leadership where it
+//! can, and the status reports the disk.
 
 use std::{
     collections::VecDeque,
@@ -15,10 +18,11 @@ use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The median of this many measurements counts, so that a burst of other writes makes no disk slow.
+/// The median of this many measurements counts, so that a burst of other writes does not make the disk count as slow.
 const SAMPLES: usize = 9;
 
-/// Ten times what etcd recommends. A disk counts as slow until it is twice as fast as this.
+/// A disk counts as slow from this duration on, which is ten times what etcd recommends. It counts as fast again only below
+/// half of this duration.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 /// A disk counts as slow at once when one measurement has taken this long.
@@ -29,7 +33,7 @@ const BLOCKED_SYNC: Duration = Duration::from_secs(5);
 pub struct DiskSpeed {
     /// The usual duration of an `fsync`.
     pub sync_time: Duration,
-    /// Whether that delays etcd's writes noticeably.
+    /// Whether that duration delays etcd's writes noticeably.
     pub is_slow: bool,
 }
 
@@ -86,7 +90,7 @@ impl SyncProbe {
         let result = (file.write_all_at(&[1; 4096], 0)).and_then(|()| file.sync_data());
         let mut state = self.0.lock();
         state.started = None;
-        // Other checks report a disk that is full or broken.
+        // Ignore a failed measurement. Other checks report a disk that is full or broken.
         if result.is_ok() {
             state.record(started.elapsed());
         }

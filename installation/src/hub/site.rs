@@ -1,4 +1,7 @@
-//! A running [`Site`] as the driver's [`Hub`].
+//! Implements the [`Hub`] trait, which the machine's duties use, for a running [`Site`].
+//!
+//! Most methods only pass the call on. The exceptions belong to the repair of a standby. They decide whether the home may
+//! have been restored from a backup, and prepare the new data by rewinding the site's own data or downloading the home's.
 
 use std::{
     path::{Path, PathBuf},
@@ -40,22 +43,25 @@ use crate::{
     record::{KEY, bucket::ArbiterBucket},
 };
 
-/// A mirror replays this many revisions in about a minute. Beyond that, a download is faster than a rewind.
+/// A rewind is used only if the home is at most this many revisions ahead. A mirror replays that many in about a minute.
+/// Beyond that, a download is faster.
 const REPLAY_MAX: i64 = 500_000;
 
-/// A write this many revisions after a copy's end may follow a restore. The documented restore skips ten times as many.
+/// A write more than this many revisions after a copy's end may follow a restore from a backup. The documented restore
+/// skips ten times as many revisions.
 const GAP_MAX: i64 = 100_000_000;
 
-/// Opens a connection to the home that ends with the tasks.
+/// Opens a connection to the home, which ends when the given tasks stop.
 pub type HomeConnector =
     Box<dyn Fn(&TaskGroup) -> Result<(Cluster, Box<dyn SnapshotSource>)> + Send + Sync>;
 
 /// The hub on a driver's machine.
 pub struct SiteHub {
     site: Arc<Site>,
-    /// Its calls pass the gate, like those of clients.
+    /// A client of the home. Its calls pass the hub's gate, like the calls of clients.
     home: Cluster,
-    /// Writes the record, so that machines and settings can change while the home is full.
+    /// A client of the home for writing the record. Its writes are allowed while the home is full, so that machines and
+    /// settings can still change then.
     writer: Cluster,
     connect: HomeConnector,
     command: Option<RepairCommand>,
@@ -90,7 +96,7 @@ impl SiteHub {
     }
 
     fn ungated(&self, durability: Durability) -> Cluster {
-        // The link to the home does not need this site's etcd, but the hub that serves has none.
+        // At a standby, use the link to the home, which does not need this site's etcd. The home's own hub has no such link.
         if self.site.is_home() {
             self.writer.with_durability(durability)
         } else {
@@ -109,7 +115,8 @@ impl SiteHub {
         })
     }
 
-    /// Until a recovery, the topology record does not show that a cluster was restored from a backup.
+    /// Checks whether the home or this site seems to have been restored from a backup. The topology record does not show a
+    /// restore until a recovery has followed it.
     async fn find_restore(
         &self,
         comparison: Comparison,
@@ -210,7 +217,7 @@ impl Hub for SiteHub {
             };
             *voters = addresses.into_iter().filter_map(connect).collect();
         } else {
-            // The tokens of these connections are useless in a new cluster.
+            // Close the connections, because their login tokens are useless in a new cluster.
             voters.clear();
         }
         let clients = voters.iter().map(|(_, voter)| voter.cluster.clone());
@@ -360,7 +367,7 @@ impl Hub for SiteHub {
     }
 }
 
-/// Also creates `dir`.
+/// Creates `dir`, and returns the options for preparing a snapshot and a data directory in it.
 async fn bootstrap_options(
     dir: &Path,
     member: Option<&Launch>,
@@ -391,8 +398,8 @@ async fn bootstrap_options(
     })
 }
 
-/// Whether an epoch has begun soon after `last`, and no later one has gone back further. The home's history then
-/// includes `last`, even if that epoch began with a restore.
+/// Whether an epoch has begun soon after `last`, and no later epoch has gone back further. The home's history then includes
+/// `last`, even if that epoch began with a restore.
 fn has_epoch_after(record: &Topology, last: Revision) -> bool {
     let newest_first = record.succession.iter().rev();
     newest_first
@@ -401,8 +408,8 @@ fn has_epoch_after(record: &Topology, last: Revision) -> bool {
         .any(|gap| gap <= GAP_MAX)
 }
 
-/// Whether the revisions that `home` has compacted include a write soon after `last`. Those that a restore skips
-/// include none.
+/// Whether the revisions that `home` has compacted include a write soon after `last`. That distinguishes a compaction from
+/// a restore, because the revisions that a restore skips include no write.
 async fn has_write_after(home: &Cluster, last: Revision) -> Result<bool> {
     let at = Some(home.compacted_revision().await?);
     let mut from = vec![0];

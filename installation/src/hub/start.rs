@@ -1,6 +1,6 @@
-//! Derives a node's links and its hub from its layout and its settings.
+//! Builds the configuration of a node's links and starts its hub, from the node's `Layout` and its settings.
 //!
-//! The binary and the simulation with real hubs both start them here. They differ only in their connections to etcd.
+//! The binary and the simulation with real hubs both use these functions. They differ only in their connections to etcd.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ impl LinkLayout {
 }
 
 impl Layout {
-    /// Returns how the node reaches the hubs of other sites, if it has links. It keeps `window_bytes` of the log.
+    /// Returns the configuration of the node's connection to the hubs, or `None` if the node has no links. The node keeps
+    /// `window_bytes` of the log in memory.
     pub fn uplink(&self, conf: &Conf, window_bytes: usize) -> Option<NodeConfig> {
         let links = self.links()?;
         Some(NodeConfig {
@@ -103,7 +104,7 @@ impl SiteLayout {
         site.context("cannot start the hub")
     }
 
-    /// The quota in bytes that the hub enforces for a managed etcd, which itself reports a higher one.
+    /// The quota in bytes that the hub enforces for a managed etcd. etcd itself reports a higher quota.
     pub fn space_quota(&self, conf: &Conf) -> Option<u64> {
         self.member.as_ref()?;
         etcd::space_quota(&conf.etcd.flags)

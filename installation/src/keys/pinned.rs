@@ -1,4 +1,6 @@
-//! Recognizes a hub by its key alone, so that a machine which has missed a new root can still fetch the record.
+//! A TLS verifier that recognizes a hub by its public key alone, which the installation's record lists.
+//!
+//! It ignores the certificate chain, so a machine that has missed a new root can still fetch the record from a hub.
 
 use meridian_runtime::tls::provider;
 use rustls::{

@@ -1,4 +1,4 @@
-//! A client's certificate signing request (RFC 2986).
+//! Parses a client's certificate signing request (RFC 2986), so that a hub can issue a certificate without seeing the private key.
 
 use anyhow::{Context, Result, ensure};
 use meridian_runtime::tls::provider;
@@ -18,7 +18,7 @@ pub struct RequestedKey {
 }
 
 impl RequestedKey {
-    /// Fails unless the key in the request has signed it, and the gateways support that key.
+    /// Parses a request. Fails unless the request is signed with its own key, and the gateways support that type of key.
     pub fn from_pem(request: &[u8]) -> Result<Self> {
         let der = CertificateSigningRequestDer::from_pem_slice(request).ok();
         let der = der.context("it has no -----BEGIN CERTIFICATE REQUEST----- block. Create one with `openssl req -new`")?;
@@ -40,7 +40,7 @@ impl RequestedKey {
         .with_context(|| format!("its key is not supported. {KEY_TYPES}"))?;
         let mut algorithms = provider().signature_verification_algorithms.all.iter();
         ensure!(
-            algorithms.any(|it| it
+            algorithms.any(|algorithm| algorithm
                 .verify_signature(bytes, info.raw, &parsed.signature_value.data)
                 .is_ok()),
             "its signature is wrong or too weak. {KEY_TYPES}"

@@ -1,4 +1,13 @@
-//! The changes of the record that take access back (decision 0040). The record's version must be new for each.
+//! The changes of the record (the installation's list of machines) that revoke clients and replace root CAs (decision 0040).
+//!
+//! Replacing the clients' root takes two changes, so that no connection fails in between:
+//!
+//! 1. `rotate_root` creates the next root. Machines renew their certificates to be valid under both roots, and the operator
+//!    gives clients the new root.
+//! 2. `retire_root` makes the next root the only root.
+//!
+//! etcd has a separate root, which is replaced at once. Its members then restart, because etcd reads its root only at the
+//! start. The record's version must be new for each of these changes.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +23,7 @@ use crate::{
     keys::PublicKey,
 };
 
-/// See [`Record::is_rotation_unannounced`].
+/// Returns the message for [`Record::is_rotation_unannounced`].
 pub(crate) fn unannounced_rotation() -> String {
     format!(
         "the removal of a stolen machine has created another root and another key for the archive, \
@@ -24,8 +33,9 @@ pub(crate) fn unannounced_rotation() -> String {
 }
 
 impl Record {
-    /// Returns the version after which a member of this kind must have started. A running etcd keeps its connections
-    /// and its root.
+    /// Returns the version of the record after which a member of this kind must have started.
+    ///
+    /// Members have to restart after a revocation, because a running etcd keeps its connections and its root.
     pub fn restart_version(&self, kind: Kind) -> i64 {
         match kind {
             Kind::Site => self.site_restart,
@@ -33,7 +43,7 @@ impl Record {
         }
     }
 
-    /// Whether a new root has been created, and the old one is not retired yet.
+    /// Whether a new root has been created, and the old root is not retired yet.
     pub fn is_rotating(&self) -> bool {
         self.authorities.next.is_some()
     }
@@ -47,9 +57,12 @@ impl Record {
         }
     }
 
-    /// The keys of the sites' machines, including those that have not started.
+    /// The keys of the sites' machines, including the machines that have not started.
     pub(crate) fn hub_keys(&self) -> Vec<PublicKey> {
-        let hubs = self.machines.iter().filter(|one| one.role == Role::Site);
+        let hubs = self
+            .machines
+            .iter()
+            .filter(|machine| machine.role == Role::Site);
         hubs.map(|hub| hub.key.clone()).collect()
     }
 
@@ -62,9 +75,9 @@ impl Record {
         Ok(())
     }
 
-    /// Calls for new secrets, and creates the next root unless there is one.
+    /// Calls for new secrets, and creates the next root unless a rotation is already in progress.
     pub(crate) fn rotate_root(&mut self) -> Result<()> {
-        // The archive gets the key of the new root.
+        // The archive needs a new key too, because it will store the private key of the new root.
         self.rotations = Rotations {
             hub_password: self.version,
             frontend_password: self.version,
@@ -79,7 +92,7 @@ impl Record {
         self.replace_etcd_root()
     }
 
-    /// Notes that no operator sees the rotation that this version begins, if it begins one.
+    /// If this version begins a rotation, records that no operator has seen it begin.
     pub(crate) fn note_unattended_rotation(&mut self) {
         self.is_rotation_unannounced |= self.rotations.archive_key == self.version;
     }
@@ -123,7 +136,7 @@ impl Record {
         let cas: BTreeSet<_> = keys.map(|key| key.id()).collect();
         self.clients
             .certificates
-            .retain(|_, it| cas.contains(&it.ca));
+            .retain(|_, certificate| cas.contains(&certificate.ca));
     }
 
     /// Drops the client CAs of former hubs that have no valid certificate left.
@@ -133,8 +146,8 @@ impl Record {
             .clients
             .certificates
             .values()
-            .filter(|it| it.expires > now);
-        let used: BTreeSet<_> = valid.map(|it| &it.ca).collect();
+            .filter(|certificate| certificate.expires > now);
+        let used: BTreeSet<_> = valid.map(|certificate| &certificate.ca).collect();
         self.client_cas.retain(|ca| {
             !ca.is_listed()
                 || ca.hub.iter().all(|hub| hubs.contains(hub))
@@ -148,7 +161,10 @@ impl Record {
             certificates,
             revoked,
         } = &self.clients;
-        revoked.contains_key(name) || certificates.values().any(|it| it.name == name)
+        revoked.contains_key(name)
+            || certificates
+                .values()
+                .any(|certificate| certificate.name == name)
     }
 
     /// Revokes all certificates that have been issued for `name`, listed or not.
@@ -172,12 +188,13 @@ impl Record {
             revoked: [(name.to_owned(), revocation)].into(),
             ..Clients::default()
         };
-        // A stolen hub can list a certificate as later than any revocation.
+        // Make sure that the revocation ends every listed certificate. A stolen hub can list a certificate as issued after
+        // any revocation.
         for certificate in self
             .clients
             .certificates
             .values_mut()
-            .filter(|it| it.name == name)
+            .filter(|certificate| certificate.name == name)
         {
             certificate.after = certificate.after.min(revocation.time - 1);
         }
@@ -185,7 +202,7 @@ impl Record {
         self.add_clients(&new, now)
     }
 
-    /// Returns the CA file of the client ports.
+    /// Returns the contents of the CA file of the client ports: the client CAs, followed by the revocations.
     pub(crate) fn client_ca_file(&self) -> Result<String> {
         ensure!(
             !self.client_cas.is_empty(),
@@ -203,8 +220,10 @@ impl Record {
                 .names
                 .insert(name.clone(), revocation.time / 1_000);
         }
-        for (fingerprint, it) in &self.clients.certificates {
-            if closed.contains(&it.ca) || self.clients.revoked.contains_key(&it.name) {
+        for (fingerprint, certificate) in &self.clients.certificates {
+            if closed.contains(&certificate.ca)
+                || self.clients.revoked.contains_key(&certificate.name)
+            {
                 revocations.exceptions.insert(fingerprint.clone());
             }
         }

@@ -1,6 +1,7 @@
-//! Changes which store is the arbiter: a cluster of three machines, or a bucket (decision 0055). It does no I/O.
+//! The changes of the record that choose the arbiter's store: an etcd cluster of three machines, or a bucket (decision 0055).
 //!
-//! Two arbiters must never both grant a lease. So the caller closes the arbiter in use before it stores any of these changes.
+//! The arbiter grants the home its lease, and two arbiters must never both grant a lease. So the caller closes the arbiter
+//! in use before it stores any of these changes. This module does no I/O.
 
 use meridian_site::BucketAddress;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use crate::keys::PublicKey;
 pub struct ArbiterBucket {
     /// Where the bucket is.
     pub address: BucketAddress,
-    /// The name of the object. It is random, so no other installation and no other generation has it.
+    /// The name of the object. The name is random, so that no other installation and no other generation uses the same object.
     pub object: String,
     /// The version of the record that has made this object the arbiter, or zero before that.
     pub generation: i64,
@@ -53,19 +54,19 @@ impl Record {
         });
     }
 
-    /// Makes the cluster the arbiter. Its three members must vote.
+    /// Makes the cluster the arbiter. All three of its members must be voters.
     pub(crate) fn use_arbiter_cluster(&mut self) {
         self.uses_arbiter_cluster = true;
         self.bucket = None;
     }
 
-    /// Leaves the home without an arbiter, until a new cluster has formed, if one can. The record's version must be new.
+    /// Leaves the home without an arbiter until a new cluster has formed, if a cluster can form. The record's version must be new.
     pub(crate) fn drop_arbiter(&mut self, founder: &PublicKey, running: &[PublicKey]) {
         self.bucket = None;
         self.replace_arbiter(founder, running);
     }
 
-    /// Stops using the bucket without having closed it. The home closes it when it can.
+    /// Stops using the bucket without having closed it. The home closes the bucket when it can.
     pub(super) fn abandon_bucket(&mut self) {
         if let Some(bucket) = self.bucket.take() {
             self.abandoned_bucket = Some(bucket);

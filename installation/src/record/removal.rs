@@ -1,4 +1,15 @@
-//! Removes machines, and keeps a removal in force against later records (decision 0042). It does no I/O.
+//! Removes machines from the record, and keeps a removal in force against later records (decision 0042). It does no I/O.
+//!
+//! The *record* is the installation's list of machines. There are three degrees of removal:
+//!
+//! 1. `leave` takes the machine out of the list, and revokes its key.
+//! 2. `remove` also replaces what the machine's disk still contains: the passwords, and for a hub also etcd's root.
+//! 3. `remove` with `is_stolen` also revokes the tokens that the machine may know. Unless the machine is a witness, it
+//!    starts a rotation of the clients' root too.
+//!
+//! A removal must be final. But a hub that was off during the removal of another hub still trusts the removed hub, and
+//! passes its records on. So the removal of a hub adds a random id to the record, which the removed hub never learns.
+//! `check_successor` refuses a later record without that id, and the hubs that have missed the removal are suspended.
 
 use std::path::PathBuf;
 
@@ -13,15 +24,16 @@ use crate::keys::{Key, PublicKey};
 /// With about 400 bytes for each machine, this limit keeps the record below etcd's request limit.
 pub(super) const REMOVED_MAX: usize = 1_000;
 
-/// The former gateways that no operator has removed. Autoscalers, and the thieves of their tokens, make any number.
+/// The limit on the former gateways that no operator has removed. Autoscalers, and the thieves of their tokens, can create
+/// any number of them.
 const FORMER_GATEWAYS_MAX: usize = 128;
 
-/// A machine that has missed more removals of hubs than this accepts no later record.
+/// The limit on the stored ids of removals. A machine that has missed more removals of hubs than this accepts no later record.
 const REMOVAL_IDS_MAX: usize = 200;
 const REVOKED_TOKENS_MAX: usize = 200;
 
-/// How far a version may be ahead of the clock: a thousand years. The limit moves with the clock, so a later version
-/// always exists.
+/// How far a version may be ahead of the clock: a thousand years. The limit moves with the clock, so a thief can never use
+/// up the last valid version.
 pub(crate) const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
 
 /// The removal of a machine.
@@ -35,32 +47,32 @@ pub(crate) struct Removal {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Departure {
-    /// It has left, or an operator has removed it.
+    /// The machine has left, or an operator has removed it.
     #[error(
         "this machine was removed from the installation. To use it again, join with an empty directory"
     )]
     Removed,
-    /// A recovery has started from a record without it. Its members have this directory.
+    /// A recovery has started from a record without the machine. The value is the directory of the machine's etcd members.
     #[error(
         "this machine was removed by a recovery on a machine that did not know it. Keep {}, which may have the last copy \
          of acknowledged writes, and join with another --dir",
         .0.display()
     )]
     LeftOut(PathBuf),
-    /// It has left because of `site.size`, or is a transient gateway that is about to join at a new address.
+    /// The machine has left because of `site.size`, or is a transient gateway that is about to join at a new address.
     #[error(
         "this machine has left the installation, because its site had more machines than site.size. To let it join again, \
          start it with a token"
     )]
     Surplus,
-    /// `meridian leave --all` has kept its site's cluster.
+    /// `meridian leave --all` has ended the installation, and has kept the cluster of the machine's site.
     #[error(
         "the installation has ended, and this machine's site has left plain etcd behind. `{leave_all}` shows how to use that", leave_all = Advice::LeaveAll
     )]
     Ended,
 }
 
-/// Why a record must not replace an earlier one.
+/// Why a record must not replace an earlier record.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidSuccessor {
     #[error("its versions or epochs are implausible")]
@@ -94,7 +106,7 @@ fn recovery_message(epoch: Epoch) -> Vec<u8> {
 }
 
 impl Machine {
-    /// Whether other machines follow this one, if they know of the removals `missed` that the record lacks.
+    /// Whether other machines trust this machine. `missed` has the removals that they enforce although the record lacks them.
     pub(crate) fn is_trusted(&self, missed: &[Removal]) -> bool {
         self.state.suspended_in.is_none() && !self.is_among(missed)
     }
@@ -126,13 +138,16 @@ impl Record {
         })
     }
 
-    /// Whether `removal` has to be repeated. A recovery from an outdated record brings machines back.
+    /// Whether `removal` has to be repeated, because this record lists the machine. A recovery from an outdated record
+    /// brings machines back.
     pub(crate) fn has_missed(&self, removal: &Removal) -> bool {
         self.machine(&removal.key).is_some()
     }
 
-    /// Returns the removals for the name `id`: of the machine that has it, or else of the last ones that had it.
-    /// With `is_former`, of all that had it.
+    /// Returns the removals for the name `id`.
+    ///
+    /// They concern the machine that has the name, or else the last former machines that had it. With `is_former`, they
+    /// concern all former machines that had the name.
     pub(crate) fn removals_of(
         &self,
         id: &str,
@@ -155,7 +170,8 @@ impl Record {
                     Advice::Status
                 )
             })?;
-            // Whoever has a gateway's token can choose the name of a former hub.
+            // Take only the machines with the role of the last one. Whoever has a gateway's token can choose the name of a
+            // former hub.
             let role = last.role;
             named.retain(|old| old.role == role);
         }
@@ -166,8 +182,10 @@ impl Record {
         Ok(named.into_iter().map(removal).collect())
     }
 
-    /// Returns the former machines named `id` that are not marked as stolen, and that had more than the removal of
-    /// a stolen machine with `role` ends. The thief of such a machine may have joined again under its name.
+    /// Returns the former machines named `id` that are not marked as stolen, and whose access the removal of a stolen
+    /// machine with `role` does not end.
+    ///
+    /// The thief of such a machine may have joined again under the same name with another role.
     pub fn unrevoked_namesakes(&self, id: &str, role: Role) -> impl Iterator<Item = &Machine> {
         self.removed.iter().filter(move |old| {
             let had_more = old.role == Role::Site || old.role != role && role != Role::Site;
@@ -178,7 +196,7 @@ impl Record {
     /// Takes the machine that has `key` out of the list, if it is there. `home` is the home's region.
     /// The record's version must be new.
     pub(crate) fn leave(&mut self, key: &PublicKey, home: Option<&str>) -> Result<()> {
-        let Some(index) = self.machines.iter().position(|one| one.key == *key) else {
+        let Some(index) = self.machines.iter().position(|machine| machine.key == *key) else {
             return Ok(());
         };
         let old = self.machines.remove(index);
@@ -199,12 +217,14 @@ impl Record {
                 self.first.clone_from(&sites[0]);
             }
         }
-        // etcd checks the revocation list only for new connections. Without a restart, the thief of a witness's token
-        // could leave, and keep its access to the arbiter while the status lists nothing to remove.
+        // Restart the arbiter's members, because etcd checks the revocation list only for new connections. Otherwise the
+        // thief of a witness's token could leave and keep its access to the arbiter, while the status lists nothing to
+        // remove.
         if old.role == Role::Witness {
             self.arbiter_restart = self.version;
         }
-        // An arbiter ends with its last member. One that is not in use may never have been founded.
+        // Found a new arbiter if this machine had the last member. Also do so if this machine was to found an arbiter that
+        // is not in use yet, because that arbiter may never have been founded.
         let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
         if ends_arbiter || old.state.founds_arbiter && !self.uses_arbiter_cluster {
             self.replace_arbiter(key, &[]);
@@ -215,15 +235,15 @@ impl Record {
         Ok(())
     }
 
-    /// Removes the tokens, the arbiter, and all machines but those that run the site in `region`.
+    /// Removes the tokens, the arbiter, and all machines except the machines that run the site in `region`.
     pub(crate) fn keep_only(&mut self, region: &str) -> Result<()> {
         let founder = self
             .site(region)
             .next()
             .context("the site has no machine")?;
         let founder = founder.key.clone();
-        let has_seats = self.machines.iter().any(|one| one.state.in_arbiter);
-        let is_other = |one: &mut Machine| !one.runs_site(region);
+        let has_seats = self.machines.iter().any(|machine| machine.state.in_arbiter);
+        let is_other = |machine: &mut Machine| !machine.runs_site(region);
         let others: Vec<_> = self.machines.extract_if(.., is_other).collect();
         for old in others {
             self.add_removed(old);
@@ -231,7 +251,7 @@ impl Record {
         self.invitations.clear();
         region.clone_into(&mut self.first);
         self.abandon_bucket();
-        // One region cannot have an arbiter, so this founds no new one.
+        // This only takes the seats away. One region cannot have an arbiter, so no new arbiter is founded.
         if has_seats {
             self.replace_arbiter(&founder, &[]);
         }
@@ -249,12 +269,15 @@ impl Record {
     }
 
     fn is_one_site(&self) -> bool {
-        self.machines.iter().all(|one| one.runs_site(&self.first))
+        self.machines
+            .iter()
+            .all(|machine| machine.runs_site(&self.first))
     }
 
     /// Revokes the key of a machine that has been taken out of the list.
     pub(super) fn add_removed(&mut self, old: Machine) {
-        // It may have created tokens with which it could return. Reusable ones end only if it was stolen.
+        // A hub may have created tokens with which it could return, so revoke all single-use tokens. Reusable tokens are
+        // revoked only if the hub was stolen.
         if old.role == Role::Site {
             self.invitations.retain(|token| token.is_reusable);
         }
@@ -270,30 +293,38 @@ impl Record {
         });
     }
 
-    /// Returns the index of the removed machine that has to make room for another one, if any has to.
+    /// Returns the index of the removed machine that has to make room for another entry, or `None` if there is still room.
     fn surplus_entry(&self) -> Option<usize> {
-        // Whoever has a reusable token must not be able to push a more dangerous key out of etcd's revocation list.
-        let harm = |one: &Machine| match one.role {
-            Role::Gateway => (0, one.state.is_locked_out),
-            Role::Witness => (1, one.state.is_locked_out),
-            Role::Site => (2, one.state.is_locked_out),
+        // Drop the least dangerous entry. Whoever has a reusable token must not be able to push a more dangerous key out
+        // of etcd's revocation list.
+        let harm = |machine: &Machine| match machine.role {
+            Role::Gateway => (0, machine.state.is_locked_out),
+            Role::Witness => (1, machine.state.is_locked_out),
+            Role::Site => (2, machine.state.is_locked_out),
         };
-        let gateways = self.removed.iter().filter(|one| harm(one) == (0, false));
+        let gateways = self
+            .removed
+            .iter()
+            .filter(|machine| harm(machine) == (0, false));
         let is_full = gateways.count() >= FORMER_GATEWAYS_MAX || self.removed.len() >= REMOVED_MAX;
-        let least = (0..self.removed.len()).min_by_key(|at| harm(&self.removed[*at]));
-        least.filter(|_| is_full)
+        if !is_full {
+            return None;
+        }
+        (0..self.removed.len()).min_by_key(|at| harm(&self.removed[*at]))
     }
 
-    /// Returns the region in the name `id`, if a gateway there may have had that name although the record has no trace of it.
+    /// Returns the region in the name `id`, if a gateway there may have had that name although its entry is no longer in
+    /// the record.
     pub(crate) fn region_of_forgotten<'a>(&self, id: &'a str) -> Option<&'a str> {
         let (region, _) = id.split_once('/')?;
-        self.forgotten_gateways
-            .contains_key(region)
-            .then_some(region)
+        let has_forgotten = self.forgotten_gateways.contains_key(region);
+        has_forgotten.then_some(region)
     }
 
-    /// Ends all that the forgotten gateways of `region` had, as if they were stolen. Without a token, their keys are worthless.
-    /// It can be repeated. The record's version must be new.
+    /// Ends all access of the former gateways of `region` whose entries are no longer in the record, as if those gateways
+    /// were stolen.
+    ///
+    /// Their keys cannot be revoked, but are worthless without a token. The call can be repeated. The record's version must be new.
     pub(crate) fn remove_forgotten(&mut self, region: &str) -> Result<()> {
         if self.forgotten_gateways.insert(region.to_owned(), true) == Some(true) {
             return Ok(());
@@ -303,16 +334,17 @@ impl Record {
         self.rotate_root()
     }
 
-    /// Like [`Self::leave`], and takes back what a machine keeps when it only leaves. The record's version must be new.
+    /// Like [`Self::leave`], and also ends the access that a machine keeps when it only leaves. The record's version must be new.
     ///
-    /// `home` is the newest epoch and its home, and `running` has the hubs that are about to get this record.
+    /// `home` is the newest epoch and its home. `running` has the hubs that are about to get this record.
     pub(crate) fn remove(
         &mut self,
         removals: &[Removal],
         home: Option<(Epoch, &str)>,
         running: &[PublicKey],
     ) -> Result<()> {
-        // The name of a former machine is no proof: a gateway that has since been forgotten may have taken it.
+        // If a former machine is removed as stolen, the forgotten gateways of its region are suspect too. Such a gateway
+        // may have taken the former machine's name.
         let is_suspect = |old: &&Machine| {
             let mut stolen = removals.iter().filter(|removal| removal.is_stolen);
             stolen.any(|removal| removal.key == old.key)
@@ -340,7 +372,8 @@ impl Record {
         if has_hub {
             self.shut_out_hub(home.map_or(Epoch::ZERO, |(epoch, _)| epoch), running)?;
         }
-        // Clients accept a thief's certificates until they have a new root.
+        // A stolen hub or gateway calls for a new root, because clients accept the thief's certificates until they have a
+        // new root.
         let needs_root = ended
             .iter()
             .any(|old| old.state.is_stolen && old.role != Role::Witness);
@@ -360,13 +393,13 @@ impl Record {
         }
     }
 
-    /// A removed machine has the key of the next root, or a certificate under that.
+    /// Cancels a rotation in progress, because the removed machine has the key of the next root, or a certificate under that root.
     fn discard_next_root(&mut self) {
         self.authorities.next = None;
         self.authorities.next_endorsement.clear();
     }
 
-    /// Ends what belongs to one removed machine.
+    /// Ends the access that is specific to one removed machine.
     fn end_access(&mut self, old: &Machine) {
         self.access_version = self.version;
         let is_own = |hub: &Option<PublicKey>| hub.as_ref() == Some(&old.key);
@@ -385,7 +418,7 @@ impl Record {
         }
         if old.state.is_stolen {
             self.revoke_tokens_known_to(old.role, &old.region);
-            // These tokens and the rotation of the root are also all that a forgotten gateway had.
+            // The forgotten gateways had nothing but these tokens and certificates under the old root, so their access ends too.
             for (region, is_ended) in &mut self.forgotten_gateways {
                 *is_ended |=
                     old.role == Role::Site || old.role == Role::Gateway && old.region == *region;
@@ -393,7 +426,9 @@ impl Record {
         }
     }
 
-    /// A hub may have created any token. Another machine may have kept the one with which it has joined.
+    /// Revokes the tokens that a machine with this `role` and `region` may know.
+    ///
+    /// A hub may have created any token. Another machine may have kept the reusable token with which it has joined.
     fn revoke_tokens_known_to(&mut self, role: Role, region: &str) {
         let known = self.invitations.iter().filter(|token| {
             role == Role::Site || token.is_reusable && token.role == role && token.region == region
@@ -402,7 +437,7 @@ impl Record {
         self.revoke_tokens(&ids);
     }
 
-    /// Calls for new passwords, marks the record as knowing of a hub's removal, and suspends the hubs that are not `running`.
+    /// Calls for new passwords, adds a random id for the removal of a hub, and suspends the hubs that are not `running`.
     fn shut_out_hub(&mut self, epoch: Epoch, running: &[PublicKey]) -> Result<()> {
         self.rotations.hub_password = self.version;
         self.rotations.frontend_password = self.version;
@@ -418,27 +453,28 @@ impl Record {
 
     /// Suspends the selected hubs. See [`MachineState::suspended_in`](super::MachineState::suspended_in).
     pub(crate) fn suspend(&mut self, epoch: Epoch, selects: impl Fn(&PublicKey) -> bool) {
-        for one in &mut self.machines {
-            if one.role == Role::Site && selects(&one.key) {
-                one.state.suspended_in.get_or_insert(epoch);
+        for machine in &mut self.machines {
+            if machine.role == Role::Site && selects(&machine.key) {
+                machine.state.suspended_in.get_or_insert(epoch);
             }
         }
     }
 
     /// Ends the suspension of the hub that has `key`.
     pub(crate) fn resume(&mut self, key: &PublicKey) {
-        if let Some(hub) = self.machines.iter_mut().find(|one| one.key == *key) {
+        if let Some(hub) = self.machines.iter_mut().find(|machine| machine.key == *key) {
             hub.state.suspended_in = None;
         }
     }
 
-    /// Revokes those of the tokens with these `ids` that are valid.
+    /// Revokes the tokens with these `ids`. Ids of tokens that are no longer valid are ignored.
     pub(crate) fn revoke_tokens(&mut self, ids: &[String]) {
         let revoked = self
             .invitations
             .extract_if(.., |token| ids.contains(&token.id()));
         let revoked: Vec<_> = revoked.map(|token| token.id()).collect();
-        // A witness that another has replaced still has its connections to the arbiter.
+        // Restart the arbiter's members if a former witness has used one of these tokens. A witness that another witness
+        // has replaced still has its connections to the arbiter.
         let has_used = |old: &Machine| old.role == Role::Witness && revoked.contains(&old.token);
         if self.removed.iter().any(has_used) {
             self.arbiter_restart = self.version;
@@ -448,10 +484,10 @@ impl Record {
         self.revoked_tokens.drain(..excess);
     }
 
-    /// Fails if a machine that has this record, and knows of the `missed` removals, must not replace it with `new`.
+    /// Fails if a machine that has this record, and enforces the `missed` removals, must not replace this record with `new`.
     ///
-    /// A hub that has missed a removal accepts anything from the removed one, and passes it on. So a record must know of the
-    /// last removal, unless an operator has since run a recovery on one of the remaining hubs.
+    /// A hub that has missed a removal accepts anything from the removed hub, and passes it on. So `new` must have the id
+    /// of the last removal, unless an operator has since run a recovery on one of the remaining hubs.
     pub(crate) fn check_successor(
         &self,
         new: &Self,
@@ -468,15 +504,18 @@ impl Record {
             .last()
             .is_none_or(|id| new.removal_ids.contains(id));
         if new.recovery_epoch() == self.recovery_epoch() {
-            return knows_removal
-                .then_some(())
-                .ok_or(InvalidSuccessor::LacksRemoval);
+            return if knows_removal {
+                Ok(())
+            } else {
+                Err(InvalidSuccessor::LacksRemoval)
+            };
         }
         let author = new.recovered_by.as_ref();
-        let mut former = self
-            .removed
-            .iter()
-            .chain(self.machines.iter().filter(|one| one.is_among(missed)));
+        let mut former = self.removed.iter().chain(
+            self.machines
+                .iter()
+                .filter(|machine| machine.is_among(missed)),
+        );
         if let Some(old) = former.find(|old| author.is_some_and(|author| author.key == old.key)) {
             return Err(InvalidSuccessor::RecoveredOnRemoved(old.id().to_string()));
         }
@@ -490,7 +529,8 @@ impl Record {
         }
     }
 
-    /// Whether a recovery is later than this record's, and was made by one of its hubs that is not among `missed`.
+    /// Whether a recovery is later than this record's last recovery, and was signed by a hub of this record that is not
+    /// among `missed`.
     pub(crate) fn accepts_recovery(
         &self,
         epoch: Epoch,
@@ -498,14 +538,17 @@ impl Record {
         missed: &[Removal],
     ) -> bool {
         author.is_some_and(|RecoveryAuthor { key, signature }| {
-            let hub = self.machine(key).filter(|one| one.role == Role::Site);
+            let hub = self
+                .machine(key)
+                .filter(|machine| machine.role == Role::Site);
             epoch > self.recovery_epoch()
                 && hub.is_some_and(|hub| !hub.is_among(missed))
                 && key.has_signed(&recovery_message(epoch), signature)
         })
     }
 
-    /// Whether a change at `now` or soon afterwards can exceed every counter.
+    /// Whether a change at `now` or soon afterwards can exceed every counter of this record. A thief could otherwise block
+    /// all later changes with a huge value.
     pub(crate) fn has_usable_counters(&self, now: i64) -> bool {
         planted!(AcceptsAnyVersion, return true);
         let Rotations {

@@ -1,11 +1,15 @@
-//! The settings with which a machine runs, and the way back from those that do not work there.
+//! [`Applied`]: the settings with which a machine runs, and the state that lets it go back to its previous settings.
+//!
+//! A node that starts with new settings is in a *trial* until it has been seen to work. If the trial fails, the node goes
+//! back, and stores which settings have failed so that it does not try them again. This state is on disk, so it survives
+//! the restarts and crashes of a trial.
 
 use meridian_conf::{Kind, Setting, is_within};
 use serde::{Deserialize, Serialize};
 
 use super::{Digest, RELOADED, Values, is_within_any};
 
-/// A node that ends this often during a trial goes back.
+/// A node that ends this often during a trial goes back to its previous settings.
 const TRIAL_STARTS_MAX: u32 = 3;
 
 /// What a machine stores about its settings.
@@ -14,9 +18,9 @@ pub(crate) struct Applied {
     pub(crate) values: Values,
     /// Set until the node has been seen to work with `values`.
     pub(crate) trial: Option<Trial>,
-    /// Set from a restart in a rollout until the node is back.
+    /// Set from the beginning of a restart in a rollout until the node serves again.
     pub(crate) restart: Option<Restart>,
-    /// The settings that have last failed here, and why.
+    /// The digest of the settings that have last failed on this machine, and why they have failed.
     failure: Option<(Digest, String)>,
 }
 
@@ -29,7 +33,8 @@ pub(crate) struct Trial {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restart {
-    /// If the node did not serve before, it proves nothing that it does not serve afterwards.
+    /// Whether the node served before the restart. If it did not, a failure to serve afterwards says nothing about the new
+    /// settings.
     pub(crate) was_serving: bool,
     /// Whether the home was moved away from this site for the restart.
     pub(crate) returns_home: bool,
@@ -69,7 +74,9 @@ impl Applied {
         if wanted != self.values && self.failure_of(digest).is_none() {
             let last = std::mem::replace(&mut self.values, wanted);
             let previous = self.trial.take().map_or(last, |trial| trial.previous);
-            self.trial = (previous != self.values).then_some(Trial {
+            // A return to the previous settings needs no trial.
+            let needs_trial = previous != self.values;
+            self.trial = needs_trial.then_some(Trial {
                 previous,
                 digest,
                 starts: 0,
@@ -80,7 +87,7 @@ impl Applied {
         }
     }
 
-    /// Ends a trial with a failure. Returns whether there was one.
+    /// Ends a trial with a failure, and goes back to the previous settings. Returns whether there was a trial.
     pub(crate) fn revert(&mut self, reason: String) -> bool {
         let Some(Trial {
             previous, digest, ..
@@ -107,7 +114,8 @@ impl Applied {
             Some((old, new)) => old != new && !is_watched_file(key),
             None => true,
         };
-        // New contents of a file may belong to other new values of its table, such as a password to a user.
+        // Hold back a file's new contents while another key of the same table waits for a restart. The two may belong
+        // together, such as a password and its user.
         let waiting: Vec<_> = self
             .values
             .keys()

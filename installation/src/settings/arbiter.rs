@@ -1,4 +1,5 @@
-//! Reads the bucket that the settings name as the arbiter.
+//! Reads `arbiter.url` and `arbiter.ca` from the shared settings. They name the bucket that serves as the arbiter, which
+//! makes failover automatic.
 
 use anyhow::{Context, Result, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -11,7 +12,7 @@ use crate::keys::only_certificates;
 pub(super) const URL: &str = "arbiter.url";
 const CA: &str = "arbiter.ca";
 
-/// The installation's record has the address, and must stay below etcd's request limit.
+/// The size limits of the URL and of the CA. The installation's record contains both, and must stay below etcd's request limit.
 const URL_BYTES_MAX: usize = 1 << 10;
 const CA_BYTES_MAX: usize = 16 << 10;
 

@@ -1,4 +1,5 @@
-//! What machines report about their settings, and what `meridian config` gets from a hub.
+//! The messages about a rollout of shared settings: what each machine reports to the hubs, and what `meridian config` gets
+//! from a hub.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::{Difference, Digest};
 use crate::keys::PublicKey;
 
-/// A hub keeps one report of each machine, and sends them all in one reply.
+/// The size limits of a report's texts. They are needed because a hub keeps one report of each machine, and sends all
+/// reports in one reply.
 const REASON_BYTES_MAX: usize = 1_000;
 const OVERRIDE_BYTES_MAX: usize = 1_500;
 
@@ -16,18 +18,18 @@ const OVERRIDE_BYTES_MAX: usize = 1_500;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", content = "reason", rename_all = "snake_case")]
 pub enum RolloutProgress {
-    /// The hub has no contact with it.
+    /// The hub has no contact with the machine.
     Unreachable,
-    /// It has not reported on them yet.
+    /// The machine has not reported on the current settings yet.
     #[default]
     Checking,
-    /// They need a restart, which it delays for this reason.
+    /// The settings need a restart, which the machine delays for this reason.
     Waiting(String),
-    /// It is restarting.
+    /// The machine is restarting.
     Restarting,
-    /// They do not work there, for this reason. It runs with the previous ones.
+    /// The settings do not work on the machine, for this reason. The machine runs with its previous settings.
     Failed(String),
-    /// It runs with them.
+    /// The machine runs with the current settings.
     Applied,
 }
 
@@ -60,16 +62,16 @@ pub(crate) struct MachineReport {
     /// The settings that `progress` refers to.
     pub(crate) digest: Digest,
     pub(crate) progress: RolloutProgress,
-    /// Whether other machines can rely on this one during their restart.
+    /// Whether other machines can rely on this machine while they restart.
     pub(crate) is_healthy: bool,
-    /// The milliseconds per `fsync` on the disk of its etcd members, while that is slow.
+    /// The milliseconds per `fsync` on the disk of the machine's etcd members. Set only while that disk is slow.
     #[serde(default)]
     pub(crate) slow_sync_ms: Option<u32>,
     pub(crate) overrides: BTreeMap<String, String>,
-    /// The record's last `access_version` that its ports, its certificate and its etcd members follow.
+    /// The record's last `access_version` that the machine's ports, certificate and etcd members enforce.
     #[serde(default)]
     pub(crate) enforced: i64,
-    /// A machine that it knows to be removed, although the record lists it.
+    /// A machine that the sender treats as removed, although the record lists that machine.
     #[serde(default)]
     pub(crate) missed_removal: Option<PublicKey>,
 }
@@ -93,9 +95,9 @@ impl MachineReport {
 /// The machines that have not confirmed a revocation or a new root, as `REGION/NAME`.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Lagging {
-    /// Those that are in contact with the hub.
+    /// The machines that are in contact with the hub.
     pub running: Vec<String>,
-    /// The others.
+    /// The machines that are not in contact with the hub.
     pub unreachable: Vec<String>,
 }
 
@@ -110,7 +112,8 @@ pub struct Summary {
     pub changes: Vec<Difference>,
     /// The machines that have ever started.
     pub machines: Vec<MachineSummary>,
-    /// The region that is or is becoming the home. Not set while a machine restarts, because another site may stand in for it.
+    /// The region that is or is becoming the home. Not set while a machine restarts, because another site may then be the
+    /// home temporarily.
     pub home: Option<String>,
 }
 
@@ -128,11 +131,11 @@ impl Summary {
 pub struct MachineSummary {
     /// `REGION/NAME`.
     pub id: String,
-    /// Whether it is a gateway that is restricted to prefixes. Its failure stops no rollout.
+    /// Whether the machine is a gateway that is restricted to key prefixes. The failure of such a gateway stops no rollout.
     pub is_restricted: bool,
-    /// How far it is.
+    /// How far the machine is with the current settings.
     #[serde(flatten)]
     pub progress: RolloutProgress,
-    /// The settings that its own file or its environment overrides.
+    /// The settings that the machine's own file or environment overrides.
     pub overrides: BTreeMap<String, String>,
 }

@@ -1,7 +1,11 @@
-//! The secrets that the hubs create, and replace when the record calls for that. No command shows or changes them.
+//! The secrets that the hubs create: the etcd passwords of the hubs and of the frontends, and the archive's key.
 //!
-//! A replacement is a further entry, `SECRET.VERSION.NONCE`, for the record's version. No merge can lose one, so a node
-//! always has the former password that its etcd may still expect, and the key of every backup.
+//! They travel with the shared settings, but no command shows or changes them. When a machine is removed, the
+//! installation's record calls for new secrets, and the home's hub creates them.
+//!
+//! A new secret does not overwrite the old secret. It is a further entry, `SECRET.VERSION.NONCE`, where `VERSION` is the
+//! version of the record. No merge can lose such an entry. So a node always has the former password that its etcd may still
+//! expect, and the key of every backup.
 
 use anyhow::Result;
 use aws_lc_rs::digest::{SHA256, digest};
@@ -17,10 +21,11 @@ pub(crate) const FRONTEND_PASSWORD: &str = "secret.frontend";
 pub(crate) const ARCHIVE_KEY: &str = "secret.archive";
 const ALL: [&str; 3] = [HUB_PASSWORD, FRONTEND_PASSWORD, ARCHIVE_KEY];
 
-/// A site that is down during more replacements than this cannot log in at its own etcd.
+/// How many former passwords are kept. A site that is down during more replacements than this cannot log in at its own etcd.
 const PASSWORDS_MAX: usize = 32;
 
-/// Adds the entry `name` to `values`, where a secret has one line for each entry, newest first. Call it oldest first.
+/// Adds the entry `name` to `values`, where a secret has one line for each entry, with the newest first. Call this for the
+/// oldest entry first.
 pub(super) fn insert(values: &mut Values, name: &str, value: &Value) {
     let Some(((secret, _), new)) = parse(name).zip(value.as_str()) else {
         return;
@@ -32,16 +37,16 @@ pub(super) fn insert(values: &mut Values, name: &str, value: &Value) {
     values.insert(secret.to_owned(), lines.into());
 }
 
-/// Returns the secret of an entry, and the record's version that has called for it.
+/// Returns the secret that an entry belongs to, and the version of the record that has called for the entry.
 fn parse(name: &str) -> Option<(&'static str, i64)> {
     let secret = ALL.into_iter().find(|secret| is_within(name, secret))?;
     if name == secret {
         return Some((secret, 0));
     }
     let version = name.split('.').nth(2)?.parse().ok()?;
-    // Only names of one form sort by their version.
-    name.starts_with(&prefix(secret, version))
-        .then_some((secret, version))
+    // Accept only the zero-padded form, because only names of that form sort by their version.
+    let is_padded = name.starts_with(&prefix(secret, version));
+    is_padded.then_some((secret, version))
 }
 
 fn prefix(secret: &str, version: i64) -> String {
@@ -56,7 +61,8 @@ fn random_secret() -> Result<Value> {
 }
 
 impl SharedSettings {
-    /// Creates the first secrets if they are missing, unless they are `in_use`. Of two with one name, the older one wins a merge.
+    /// Creates each first secret that is missing, or takes it from the values `in_use`. If two hubs create the same secret,
+    /// the older entry wins the merge.
     pub(crate) fn create_secrets(&mut self, in_use: &Values, now: i64) -> Result<()> {
         for name in ALL {
             if !self.0.contains_key(name) {
@@ -81,7 +87,7 @@ impl SharedSettings {
         Ok(())
     }
 
-    /// Whether the archive is still written with a key of the operator's from before the last rotation.
+    /// Whether the archive is still written with an operator's key from before the last rotation.
     pub(crate) fn uses_exposed_archive_key(&self) -> bool {
         let newest = self
             .0
@@ -116,20 +122,23 @@ impl SharedSettings {
 
     fn insert_secret(&mut self, name: String, value: Value, now: i64) {
         let entry = Entry {
+            // The version is negative, so that the older of two entries with the same name wins a merge.
             version: -now,
             nonce: fastrand::u64(..),
             value: Some(value),
-            exposed_key: self
-                .own_archive_key()
-                .filter(|_| is_within(&name, ARCHIVE_KEY)),
+            exposed_key: if is_within(&name, ARCHIVE_KEY) {
+                self.own_archive_key()
+            } else {
+                None
+            },
         };
         self.0.insert(name, entry);
     }
 
-    /// Leaves out the secrets for records after `version`, which is that of the machine that receives these settings.
+    /// Leaves out the secrets that only records after `version` call for. `version` is that of the receiving machine's record.
     ///
-    /// So a hub has a secret only once it refuses the machine that must not get it. And a thief cannot prepare the secret
-    /// that follows its own removal.
+    /// So a hub has a new secret only once it refuses the machine that must not get that secret. And a thief cannot plant
+    /// the secret that will follow its own removal.
     pub(crate) fn without_secrets_after(&self, version: i64) -> Self {
         let is_due = |name: &str| parse(name).is_some_and(|(_, wanted_by)| wanted_by <= version);
         let mut due = self.clone();

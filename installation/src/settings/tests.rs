@@ -1,4 +1,4 @@
-//! Changes and merges settings, and checks who gets which.
+//! Tests the shared settings: edits, merges between hubs, and which machine receives which setting.
 
 use std::sync::Arc;
 
@@ -68,21 +68,25 @@ fn copies_converge_and_a_change_wins_over_all_that_its_hub_has_seen() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut copies = vec![SharedSettings::default(); 3];
         for step in 0..30 {
-            let other = copies[rng.usize(..3)].clone();
+            let theirs = copies[rng.usize(..3)].clone();
             let copy = &mut copies[rng.usize(..3)];
-            copy.merge(&other, 0);
+            copy.merge(&theirs, 0);
             let name = format!("quotas.q{}.prefix", rng.u8(..3));
-            let value = rng.bool().then(|| step.to_string());
+            let value = if rng.bool() {
+                Some(step.to_string())
+            } else {
+                None
+            };
             let word = value
                 .as_ref()
                 .map_or(name.clone(), |value| format!("{name}={value}"));
             let wrong_clock = rng.i64(0..100);
             edit(copy, &word, wrong_clock).unwrap();
-            copy.merge(&other, 0);
+            copy.merge(&theirs, 0);
             assert_eq!(copy.displayed().get(&name), value.as_ref(), "seed {seed}");
         }
-        for other in copies.clone() {
-            copies.iter_mut().for_each(|copy| copy.merge(&other, 0));
+        for theirs in copies.clone() {
+            copies.iter_mut().for_each(|copy| copy.merge(&theirs, 0));
         }
         assert!(copies.iter().all(|copy| *copy == copies[0]), "seed {seed}");
     }

@@ -1,4 +1,4 @@
-//! Why a set-up fails, and what it warns of.
+//! The errors and warnings of `meridian init` and `meridian join`.
 
 use std::{error::Error, fmt, io, net::SocketAddr, path::PathBuf};
 
@@ -70,7 +70,7 @@ pub enum SetupError {
     CannotCreate(PathBuf, #[source] io::Error),
     #[error("another command is setting up {}. Repeat this one afterwards", .0.display())]
     Locked(PathBuf),
-    /// No hub has responded, or one has refused the request.
+    /// No hub has responded, or a hub has refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// A file, a key, an option or the etcd program is unusable.
@@ -81,7 +81,7 @@ pub enum SetupError {
 /// Why a node could not run on this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
-    /// One of its ports cannot be bound.
+    /// One of the machine's ports cannot be bound.
     #[error(
         "cannot bind {address}: {error}. Stop the process that uses it, or choose another {option}"
     )]
@@ -90,13 +90,13 @@ pub enum Obstacle {
         option: &'static str,
         /// The port, with the address on which the node listens.
         address: SocketAddr,
-        /// Why it cannot be bound.
+        /// Why the port cannot be bound.
         error: io::Error,
     },
-    /// Its disk is full, or not writable.
+    /// The machine's disk is full, or not writable.
     #[error("{0}. Fix that, or choose another --dir")]
     Disk(String),
-    /// Its etcd program is missing, or has an unsupported version.
+    /// The machine's etcd program is missing, or has an unsupported version.
     #[error("{0}")]
     Etcd(String),
 }
@@ -117,7 +117,7 @@ pub enum Warning {
         /// The machine's configuration file.
         config: PathBuf,
     },
-    /// A restored installation uses the CA key of a hub of the old one.
+    /// A restored installation uses the CA key of a hub of the old installation.
     InheritedKey,
     /// A restore has this consequence.
     Restore(String),
@@ -148,7 +148,7 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Each obstacle reads as an error of its own.
+/// Joins the obstacles so that each appears on its own line, as a separate error.
 fn as_lines(obstacles: &[Obstacle]) -> String {
     let lines: Vec<_> = obstacles.iter().map(Obstacle::to_string).collect();
     lines.join("\nerror: ")

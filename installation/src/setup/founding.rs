@@ -1,4 +1,8 @@
-//! Founds an installation on its first machine: with an empty cluster, an external one, or the data of an archive.
+//! [`Founding`]: the logic of `meridian init`, which founds an installation on its first machine.
+//!
+//! The installation starts with an empty cluster, with an external cluster, or with the data of an archive. This module
+//! only writes files: the keys, the root CA and the first record (the list of machines). The node founds the cluster when
+//! it starts.
 
 use std::{
     fs,
@@ -39,19 +43,19 @@ pub struct InstallationOptions {
 
 /// The files of one of the operator's own CAs.
 pub struct Issuer {
-    /// Its certificate, followed by those of its issuers.
+    /// The CA's certificate, followed by the certificates of its issuers.
     pub cert: PathBuf,
-    /// Its key.
+    /// The CA's private key.
     pub key: PathBuf,
 }
 
 /// The archive that a new installation will write.
 pub struct NewArchive {
-    /// Where it is.
+    /// The archive's URL.
     pub url: String,
-    /// The key that encrypts it.
+    /// The key that encrypts the archive.
     pub key: Vec<u8>,
-    /// The CA of the bucket's server, if that is a private one.
+    /// The CA of the bucket's server, if that is a private CA.
     pub ca: Option<Vec<u8>>,
 }
 
@@ -66,7 +70,8 @@ pub struct Restored {
 }
 
 impl Issuer {
-    /// Certifies the root CA with the key `root`, and returns the chain. Fails if clients would not accept `machine` with it.
+    /// Certifies the root CA with the key `root`, and returns the chain. Fails if clients would not accept `machine` with
+    /// that chain.
     pub fn endorse(&self, root: &PublicKey, machine: &Machine) -> Result<String, SetupError> {
         let chain = endorse(root, &machine.host, &self.cert, &self.key);
         chain.map_err(|error| SetupError::UnusableIssuer(error.into()))
@@ -105,7 +110,7 @@ impl<'a> Founding<'a> {
         &self.first.machine
     }
 
-    /// Checks the ports, the disk and the etcd program. With `is_restore`, also checks etcd's tool for that.
+    /// Checks the ports, the disk and the etcd program. With `is_restore`, also checks that etcd's tool for restores is installed.
     pub async fn check(&self, is_restore: bool) -> Result<(), SetupError> {
         self.first.check().await?;
         if is_restore {
@@ -181,7 +186,8 @@ impl<'a> Founding<'a> {
         Ok(first.machine)
     }
 
-    /// A restored installation keeps the root in its `backup`. Fails if the directory has another root.
+    /// Decides which root the installation gets: the root in the `backup` of a restore, or else a new root. Fails if the
+    /// directory already has another root.
     fn choose_root(&mut self, backup: Option<&Backup>) -> Result<(), SetupError> {
         let setup = self.first.setup;
         let Some(backup) = backup else {
@@ -196,7 +202,7 @@ impl<'a> Founding<'a> {
     }
 }
 
-/// Returns the certificates in `file`. Fails if it has none that is usable.
+/// Returns the certificates in `file`. Fails if the file has no usable certificate.
 fn read_certificates(file: &Path) -> Result<String, SetupError> {
     meridian_runtime::tls::authorities(file).map_err(SetupError::failed)?;
     let text = fs::read_to_string(file).map_err(SetupError::failed)?;

@@ -1,4 +1,12 @@
-//! A machine that is not set up yet: its checks, its files, and how it joins.
+//! [`NewMachine`]: a machine that `meridian init` or `meridian join` is about to set up.
+//!
+//! A join has these steps:
+//!
+//! 1. It checks the machine's ports, disk and etcd program.
+//! 2. It sends the request to join as a dry run, and compares the clock and the etcd version with the hub's.
+//! 3. It writes the machine's keys, so that a repeated command uses the same identity.
+//! 4. It sends the real request, and stores the certificates and the record from the reply.
+//! 5. It writes the configuration file, which marks the directory as complete.
 
 use std::{
     fs::{self, File},
@@ -27,7 +35,8 @@ use crate::{
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Tokens and certificates depend on the clocks. The decision who may serve does not.
+/// The largest accepted difference from the hub's clock. The expiry of tokens and certificates depends on the clocks,
+/// although the decision which hub may serve does not.
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 
 /// What a command is about to write into a directory that is not set up.
@@ -115,7 +124,7 @@ impl<'a> NewMachine<'a> {
         &self.machine
     }
 
-    /// Returns the etcd program that the node will run, unless that is the default one.
+    /// Returns the etcd program that the node will run, unless that is the default program.
     pub fn etcd_program(&self) -> Option<&Path> {
         self.etcd.as_deref()
     }
@@ -152,7 +161,7 @@ impl<'a> NewMachine<'a> {
         self.write_config()
     }
 
-    /// Like [`Self::join`], until a hub decides.
+    /// Like [`Self::join`], but retries until a hub accepts or rejects the request.
     pub async fn join_when_possible(&self, token: &Token) -> Result<(), SetupError> {
         let mut shown = String::new();
         loop {
@@ -227,7 +236,7 @@ impl<'a> NewMachine<'a> {
             "# This machine's addresses and paths. For everything else, run `{}`.\n\n",
             Advice::ConfigSetTo(&"KEY=VALUE")
         );
-        // A machine that joins again keeps what its operator has written there.
+        // A machine that joins again keeps the configuration file that its operator has edited.
         let text = match dir.read(Directory::FORMER_CONFIG) {
             Ok(former) => former,
             Err(_) => header + &toml::to_string(&self.config).map_err(SetupError::failed)?,
@@ -287,7 +296,8 @@ impl<'a> NewMachine<'a> {
         obstacles
     }
 
-    /// Warns unless this machine's etcd has the minor version of the hub's. Versions differ during an upgrade, so that is no error.
+    /// Warns unless this machine's etcd has the same minor version as the hub's etcd. This is not an error, because
+    /// versions differ during an upgrade.
     async fn compare_etcd(&self, theirs: String) -> Result<(), SetupError> {
         let Setup { dir, options, .. } = self.setup;
         let own = find_etcd(options.etcd.as_deref()).await;
@@ -303,7 +313,7 @@ impl<'a> NewMachine<'a> {
     }
 }
 
-/// Reads one of the operator's files, which messages call `what`.
+/// Reads one of the operator's files. An error message calls the file `what`.
 pub(super) fn read(what: &'static str, file: &Path) -> Result<Vec<u8>, SetupError> {
     fs::read(file).map_err(|source| SetupError::Unreadable {
         what,
@@ -312,7 +322,8 @@ pub(super) fn read(what: &'static str, file: &Path) -> Result<Vec<u8>, SetupErro
     })
 }
 
-/// Nodes on different loopback addresses can all use the default port.
+/// Returns the address of the admin port. A node on a loopback address uses that address, so that several nodes on one
+/// computer can all use the default port.
 fn admin_address(machine: &Machine, port: u16) -> SocketAddr {
     if machine.listen.is_loopback() {
         SocketAddr::new(machine.listen, port)

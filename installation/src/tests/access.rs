@@ -1,4 +1,6 @@
-//! Takes access back, and verifies real certificates against the files that the machines write.
+//! Tests the revocation of clients and machines and the rotation of the root CA, in the simulated installation.
+//!
+//! The tests verify real certificates against the CA files that the machines write.
 
 use std::fs;
 
@@ -85,12 +87,12 @@ async fn settle(world: &World, roots: &str) -> Result<()> {
             );
             let driver = world.lock().driver(*host).context("it does not run")?;
             is_done &= driver.enforces(&driver.record());
-            for other in &present {
+            for peer in &present {
                 ensure!(
-                    has_path(&chain, &dir(world, *other).read("links-ca.crt")?),
+                    has_path(&chain, &dir(world, *peer).read("links-ca.crt")?),
                     "a link is refused"
                 );
-                is_done &= has_path(&chain, &dir(world, *other).read("etcd-ca.crt")?);
+                is_done &= has_path(&chain, &dir(world, *peer).read("etcd-ca.crt")?);
             }
         }
         if is_done {
@@ -284,13 +286,13 @@ impl Client {
 fn other_machines_find_the_newest_published_certificate_of_a_key() -> Result<()> {
     simulate(TWO_SITES, 1, async |world| {
         let key = Key::generate()?.public();
-        let other = Key::generate()?.public();
+        let second_key = Key::generate()?.public();
         let mut issued = Vec::new();
         for (key, days, is_published) in [
             (&key, 1, true),
             (&key, 2, true),
             (&key, 3, false),
-            (&other, 4, true),
+            (&second_key, 4, true),
         ] {
             let (pem, mut entry) = dir(world, 0).certify_client(key, "app", days)?;
             for certificate in entry.certificates.values_mut() {
@@ -311,7 +313,7 @@ fn other_machines_find_the_newest_published_certificate_of_a_key() -> Result<()>
 fn revocation_ends_all_earlier_certificates_of_one_name() -> Result<()> {
     simulate(TWO_SITES, 1, async |world| {
         let listed = Client::listed(world, 0, "app").await?;
-        let other = Client::new(&dir(world, 1), "other")?;
+        let unrevoked = Client::new(&dir(world, 1), "other")?;
         let late = Client::new(&dir(world, 1), "app")?;
         world
             .request(2, HubRequest::RevokeClient("app".into()))
@@ -329,8 +331,8 @@ fn revocation_ends_all_earlier_certificates_of_one_name() -> Result<()> {
         let renewed = Client::listed(world, 1, "app").await?;
         world.settle().await?;
         for gateway in [dir(world, 0), dir(world, 1)] {
-            let accepted =
-                [&listed, &late, &other, &renewed].map(|it| it.is_accepted_by(&gateway).unwrap());
+            let accepted = [&listed, &late, &unrevoked, &renewed]
+                .map(|client| client.is_accepted_by(&gateway).unwrap());
             assert_eq!(accepted, [false, false, true, true]);
         }
         Ok(())

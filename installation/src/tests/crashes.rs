@@ -1,7 +1,8 @@
-//! Crashes a machine after each step of each operation: every change of a file, a process, a cluster or the record.
+//! Crashes a simulated machine after each step of each operation. A step is any change of a file, a process, a cluster or
+//! the record.
 //!
-//! If the machine restarts, the operation must end without further help. If it is lost for good, an operator may
-//! follow the advice.
+//! If the machine restarts, the operation must end without further help. If the machine is lost for good, an operator may
+//! follow the advice in the status.
 
 use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
@@ -67,7 +68,7 @@ impl Operation {
         }
     }
 
-    /// Calls `arm` where the steps begin to count.
+    /// Starts the operation. Calls `arm` at the point from which steps count towards the crash.
     async fn start(self, world: &World, arm: impl Fn()) -> Result<()> {
         let recover = async |lost: &[usize], survivor| {
             world.lose(lost);
@@ -196,7 +197,8 @@ pub(super) fn run(operation: Operation, crash: Crash) -> Result<usize> {
         operation
             .start(world, || world.lock().fuse = Some(step))
             .await?;
-        // If the home crashes just then, the standby takes over before it learns of its removal. That loses the new home.
+        // Removing a standby may need an operator too. If the home crashes just then, the standby takes over before it
+        // learns of its removal, and that removal then stops the new home.
         let settled = if is_fatal || matches!(operation, Operation::RemoveStandby) {
             world.settle_with_operator().await
         } else {
@@ -274,7 +276,7 @@ fn changes_of_the_roots_survive_a_crash_at_every_step() {
     crash_at_every_step(&[Operation::Remove, Operation::RotateRoot]);
 }
 
-/// No machine is lost for good here: only the removed hub might remain, and the witness must not follow that.
+/// No machine is lost for good in this test. Otherwise only the removed hub might remain, and the witness must not follow that hub.
 #[test]
 fn crash_during_the_removal_of_the_only_standby_has_a_way_out() {
     let steps = run(Operation::RemoveStandby, Crash(usize::MAX, false)).unwrap();

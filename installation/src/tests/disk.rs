@@ -1,4 +1,4 @@
-//! A disk in memory. Each change is a step after which the machine may crash.
+//! The disk of a simulated machine, in memory. Each change of a file is a step after which the simulation may crash the machine.
 
 use std::{
     io::{self, ErrorKind},

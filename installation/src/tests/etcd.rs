@@ -1,4 +1,6 @@
-//! etcd processes and their clusters, with etcd's rules for changing the members.
+//! The simulation's model of etcd processes and their clusters. It follows etcd's rules for quorums and for changing the members.
+//!
+//! The model stores no keys. A database file contains only the index of its last write in the simulation's list of writes.
 
 use std::{future::pending, path::Path, time::Duration};
 
@@ -25,7 +27,7 @@ use crate::{
     },
 };
 
-/// By `Kind`.
+/// The paths of the members' databases, indexed by `Kind`.
 pub(super) const DATABASES: [&str; 2] = [
     "/node/etcd/site/data/member/snap/db",
     "/node/etcd/arbiter/data/member/snap/db",
@@ -40,7 +42,7 @@ const HEALTH_INTERVAL: Duration = secs(5);
 const CATCH_UP_TIME: Duration = secs(2);
 
 pub(super) struct Cluster {
-    /// The site or the arbiter, and the generation.
+    /// Names the site or the arbiter that the cluster belongs to, and its generation.
     pub(super) purpose: String,
     pub(super) kind: Kind,
     pub(super) members: Vec<MemberInfo>,
@@ -59,7 +61,8 @@ pub(super) struct Member {
     pub(super) started: Instant,
     /// Until a member has had a quorum, it serves no request.
     is_ready: bool,
-    /// The hosts whose certificates were revoked when it started. It keeps earlier connections.
+    /// The hosts whose certificates were already revoked when the member started. The member keeps its connections to hosts
+    /// that are revoked later.
     revoked: Vec<usize>,
     pub(super) ended: CancellationToken,
     _running: DropGuard,
@@ -107,7 +110,11 @@ impl State {
         let machine = &mut self.hosts[host];
         let slot = &mut machine.run.as_mut()?.members[kind as usize];
         let member = slot.as_mut()?;
-        let Some(entry) = cluster.members.iter_mut().find(|one| one.id == member.id) else {
+        let Some(entry) = cluster
+            .members
+            .iter_mut()
+            .find(|entry| entry.id == member.id)
+        else {
             slot.take_if(|_| connected > 0);
             return None;
         };
@@ -119,7 +126,9 @@ impl State {
             entry.name = member.launch.member_name();
             entry.client_urls = vec![format!("https://{}", member.launch.client)];
         }
-        cluster.quorum.extend((!entry.is_learner).then_some(host));
+        if !entry.is_learner {
+            cluster.quorum.push(host);
+        }
         *machine.files.get_mut(DATABASES[kind as usize])? = cluster.head.to_string().into();
         Some(())
     }
@@ -128,8 +137,8 @@ impl State {
     fn locked_out(&self, host: usize) -> Vec<usize> {
         let record: Record =
             serde_json::from_str(self.hosts[host].text("installation.json")).unwrap();
-        let is_locked_out = |other: &usize| {
-            let key = &self.hosts[*other].machine.key;
+        let is_locked_out = |peer: &usize| {
+            let key = &self.hosts[*peer].machine.key;
             record
                 .removed
                 .iter()
@@ -140,20 +149,21 @@ impl State {
 
     fn voters(&self, cluster: usize) -> impl Iterator<Item = u64> {
         let all = self.clusters[cluster].members.iter();
-        all.filter(|one| !one.is_learner).map(|one| one.id)
+        all.filter(|member| !member.is_learner)
+            .map(|member| member.id)
     }
 
     fn voters_up_for(&self, time: Duration, from: usize, cluster: usize) -> Vec<u64> {
         let up = self.reachable(from).filter_map(|host| {
             let member = self
                 .member(host, self.clusters[cluster].kind)
-                .filter(|it| it.cluster == cluster && !it.revoked.contains(&from))?;
+                .filter(|member| member.cluster == cluster && !member.revoked.contains(&from))?;
             let own = self.member(from, self.clusters[cluster].kind);
             if own.is_some_and(|own| own.revoked.contains(&host)) {
                 return None;
             }
-            (time.is_zero() || host == from || member.started.elapsed() >= time)
-                .then_some(member.id)
+            let is_up = time.is_zero() || host == from || member.started.elapsed() >= time;
+            is_up.then_some(member.id)
         });
         up.filter(|id| self.voters(cluster).any(|voter| voter == *id))
             .collect()
@@ -233,7 +243,7 @@ impl Etcd for Env {
             Start::Join(members) => {
                 let own = members
                     .iter()
-                    .find(|one| one.peer_urls == [launch.peer_url()])
+                    .find(|member| member.peer_urls == [launch.peer_url()])
                     .unwrap();
                 let cluster = self
                     .lock()?
@@ -263,7 +273,8 @@ impl Etcd for Env {
         };
         let is_damaged = self.head_of(&data.join(DATABASE)).is_none();
         self.step(|state| {
-            state.run(self.host).members[launch.kind as usize] = (!is_damaged).then_some(member)
+            state.run(self.host).members[launch.kind as usize] =
+                if is_damaged { None } else { Some(member) }
         })?;
         self.state.lock().update_clusters();
         Ok(Box::new(Child {
@@ -348,7 +359,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Runs `handle` with the member's host. The call times out if that returns `None`.
+    /// Runs `handle` with the member's host. The call times out if `handle` returns `None`.
     async fn call<T: Send>(
         &self,
         limit: Duration,
@@ -390,7 +401,8 @@ impl Connection {
                 state.update_clusters();
             }
             // A slow cluster also loses responses.
-            (state.slowness.is_zero() || fastrand::bool()).then_some(result)
+            let is_delivered = state.slowness.is_zero() || fastrand::bool();
+            is_delivered.then_some(result)
         };
         self.call(CALL_TIMEOUT, handle).await
     }
@@ -398,7 +410,9 @@ impl Connection {
 
 fn entry(state: &mut State, cluster: usize, id: u64) -> Result<&mut MemberInfo> {
     let mut members = state.clusters[cluster].members.iter_mut();
-    members.find(|one| one.id == id).context("member not found")
+    members
+        .find(|member| member.id == id)
+        .context("member not found")
 }
 
 #[async_trait]
@@ -437,11 +451,13 @@ impl Client for Connection {
             let id = state.new_id();
             let members = &mut state.clusters[cluster].members;
             ensure!(
-                members.iter().all(|one| !one.is_learner),
+                members.iter().all(|member| !member.is_learner),
                 "too many learners"
             );
             ensure!(
-                members.iter().all(|one| !one.peer_urls.contains(&peer_url)),
+                members
+                    .iter()
+                    .all(|member| !member.peer_urls.contains(&peer_url)),
                 "the peer URL exists"
             );
             members.push(unstarted(id, peer_url, true));
@@ -479,7 +495,9 @@ impl Client for Connection {
                 !is_active || (healthy - 1) * 2 >= state.voters(cluster).count(),
                 "unhealthy cluster"
             );
-            state.clusters[cluster].members.retain(|one| one.id != id);
+            state.clusters[cluster]
+                .members
+                .retain(|member| member.id != id);
             Ok(())
         };
         self.change(remove).await

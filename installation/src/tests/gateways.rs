@@ -1,4 +1,5 @@
-//! Gateways that join with a reusable token.
+//! Tests gateways that join the simulated installation with a reusable token. They are dropped from the record when they
+//! are gone, and join again when they return.
 
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
@@ -43,7 +44,7 @@ fn listed_gateways(state: &State) -> Result<Vec<usize>> {
     let record = state.config(state.writing_home()?.host).unwrap();
     let is_listed = |host: &usize| {
         let entry = record.machine(&state.hosts[*host].machine.key);
-        entry.is_some_and(|one| one.role == Role::Gateway)
+        entry.is_some_and(|machine| machine.role == Role::Gateway)
     };
     Ok((0..state.hosts.len()).filter(is_listed).collect())
 }

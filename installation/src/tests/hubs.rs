@@ -1,4 +1,7 @@
-//! A model of the hubs: the home writes all the time, standbys mirror it, and the one in sync takes over.
+//! The simulation's model of the hubs, which replaces the real sites to keep the runs fast.
+//!
+//! In the model, the home writes all the time and the standbys copy its writes. When the home's lease has expired, the
+//! standby that the arbiter records as in sync takes over.
 
 use std::{
     future::pending,
@@ -76,26 +79,23 @@ impl State {
         standbys.collect()
     }
 
-    /// The arbiter's cluster, if the hub uses one and reaches its quorum.
+    /// The arbiter's cluster, if the hub on `host` uses such a cluster and reaches its quorum.
     pub(super) fn arbiter(&self, host: usize) -> Option<usize> {
         let record = self
             .config(host)
             .filter(|record| record.uses_arbiter_cluster)?;
         self.reachable(host).find_map(|seat| {
             let cluster = self.voting(seat, Kind::Arbiter)?;
-            record
-                .machine(&self.hosts[seat].machine.key)?
-                .state
-                .in_arbiter
-                .then_some(cluster)
+            let holder = record.machine(&self.hosts[seat].machine.key)?;
+            holder.state.in_arbiter.then_some(cluster)
         })
     }
 
-    /// The home of the newest epoch that the hub on `host` knows, if it sees that renew its lease at the arbiter.
+    /// The home of the newest epoch that the hub on `host` has seen, if the hub sees that home renew its lease at the arbiter.
     fn renewing_home(&self, host: usize) -> Option<Elected> {
         self.elected(host)?;
         let arbiter = self.arbiter(host)?;
-        let mut sites = self.reachable(host).filter_map(|other| self.elected(other));
+        let mut sites = self.reachable(host).filter_map(|peer| self.elected(peer));
         sites.find(|site| {
             self.leads(*site)
                 && self.writes[site.head].epoch >= self.epoch(host)
@@ -107,7 +107,7 @@ impl State {
     pub(super) fn update_hubs(&mut self) -> Result<()> {
         for host in 0..self.hosts.len() {
             if self.config(host).is_some() {
-                let known = self.linked(host).map(|other| self.hosts[other].topology);
+                let known = self.linked(host).map(|peer| self.hosts[peer].topology);
                 self.hosts[host].topology = known.max().flatten();
             }
             match self.elected(host) {
@@ -144,8 +144,11 @@ impl State {
         let first = self.clusters[cluster]
             .quorum
             .iter()
-            .find(|one| self.config(**one).is_some())?;
-        (*first == host).then(|| Elected {
+            .find(|voter| self.config(**voter).is_some())?;
+        if *first != host {
+            return None;
+        }
+        Some(Elected {
             host,
             cluster,
             head: self.clusters[cluster].head,
@@ -299,12 +302,12 @@ impl State {
 }
 
 fn epoch_above(epoch: Epoch, region: &str) -> Epoch {
-    let slot = REGIONS.iter().position(|one| *one == region).unwrap() as u64;
+    let slot = REGIONS.iter().position(|known| *known == region).unwrap() as u64;
     Epoch::new((epoch.get() / 10_000 + 1) * 10_000 + slot * 100)
 }
 
 impl Env {
-    /// Runs a call at the home. Without one it never returns.
+    /// Runs a call at the home. Without a home, the call never returns.
     async fn at_home<T: Send>(&self, call: impl FnOnce(&mut State, Elected) -> T) -> T {
         self.delay().await;
         let response = self.lock().ok().and_then(|mut state| {
@@ -394,13 +397,14 @@ impl Hub for Env {
         let state = self.state.lock();
         let host = &state.hosts[self.host];
         match host.topology {
-            // Like the real hub, it takes a long enough copy at the home for a part of the newest epoch.
+            // Like the real hub, the model assumes that a copy at the home's site belongs to the newest epoch if the copy
+            // is long enough.
             Some((epoch, home))
                 if home == host.region
                     && state
                         .writes
                         .iter()
-                        .any(|it| it.epoch == epoch && it.revision <= revision.get()) =>
+                        .any(|write| write.epoch == epoch && write.revision <= revision.get()) =>
             {
                 epoch
             }

@@ -1,4 +1,5 @@
-//! Random faults, after which the installation must work again although some of them last.
+//! Injects random faults into the simulated installation. The installation must work again afterwards, even if some faults
+//! last for ever.
 
 use std::time::Duration;
 
@@ -27,21 +28,22 @@ fn run_seeds(script: impl AsyncFn(&World, &mut Rng) -> Result<()>) {
     );
 }
 
-/// Injects overlapping faults. Only `severe` ones destroy data or make an operator act.
+/// Injects overlapping faults. Only with `is_severe` do they destroy data or need an operator.
 async fn storm(world: &World, random: &mut Rng, is_severe: bool) {
     let count = world.lock().hosts.len();
     for _ in 0..random.usize(4..16) {
         let host = random.usize(..count);
         let region = world.lock().hosts[host].region;
         let is_regional = random.bool();
-        let hit = (0..count)
-            .filter(|one| *one == host || is_regional && world.lock().hosts[*one].region == region);
+        let hit = (0..count).filter(|candidate| {
+            *candidate == host || is_regional && world.lock().hosts[*candidate].region == region
+        });
         let length = Some(secs(random.u64(1..40)));
         let fault = random.u8(..if is_severe { 9 } else { 7 });
         tracing::info!(fault, host, is_regional, "next fault");
         match fault {
-            0 | 1 => hit.for_each(|one| world.lock().kill(one, length)),
-            2 => hit.for_each(|one| world.lock().hosts[one].side = 1 + host),
+            0 | 1 => hit.for_each(|victim| world.lock().kill(victim, length)),
+            2 => hit.for_each(|victim| world.lock().hosts[victim].side = 1 + host),
             3 => heal(world),
             4 => world.lock().hosts[host].clock_error_ms = random.i64(-200..200) * 86_400_000,
             5 => world.lock().slowness = secs(5),
@@ -74,9 +76,14 @@ fn remove_for_ever(world: &World, hosts: &[usize], random: &mut Rng) {
 }
 
 fn some_hosts(world: &World, random: &mut Rng) -> Vec<usize> {
-    (0..world.lock().hosts.len())
-        .filter(|_| random.u8(..3) == 0)
-        .collect()
+    let count = world.lock().hosts.len();
+    let mut hosts = Vec::new();
+    for host in 0..count {
+        if random.u8(..3) == 0 {
+            hosts.push(host);
+        }
+    }
+    hosts
 }
 
 #[test]

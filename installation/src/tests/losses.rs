@@ -1,4 +1,4 @@
-//! Loses every subset of the machines for good, or lets it leave.
+//! Loses every subset of the simulated machines for good, or lets that subset leave, and checks that the promised service remains.
 
 use anyhow::{Context, Result, ensure};
 use tokio::time::sleep;
@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use super::{SHAPES, Shape, check_all, sample, secs, simulate, state::State, world::World};
 use crate::{Order, Proposal, Role};
 
-/// What an installation promises for the machines that it still has. The first that applies decides.
+/// What an installation promises for the machines that it still has. The first variant that applies decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Promise {
     WritesContinue(&'static str),
@@ -101,7 +101,7 @@ pub(super) async fn check_promise(
     Ok(())
 }
 
-/// The machines return in the end, and protection with them.
+/// Loses the machines, and checks the promise. The machines return in the end, and the protection must return with them.
 pub(super) fn lose(shape: Shape, lost: &[usize]) -> Result<()> {
     let script = async |world: &World| {
         let prediction = predict(&world.lock(), lost)?;
@@ -132,10 +132,8 @@ fn leave(shape: Shape, leaving: &[usize]) -> Result<()> {
             let region = world.lock().writing_home()?.region;
             world.remove(host, host).await?;
             let has_ended = |state: &State| {
-                state.hosts[host]
-                    .is_gone()
-                    .then_some(())
-                    .context("the node still runs")
+                ensure!(state.hosts[host].is_gone(), "the node still runs");
+                Ok(())
             };
             world.until(secs(30), has_ended).await?;
             let home = world.until(secs(2), State::writing_home).await?;
@@ -299,7 +297,7 @@ fn second_witness_takes_the_seat_of_a_lost_one() -> Result<()> {
                 .context("it has not started")?;
             let key = &state.hosts[new].machine.key;
             ensure!(
-                record.arbiter().any(|one| one.key == *key),
+                record.arbiter().any(|holder| holder.key == *key),
                 "it has no seat"
             );
             Ok(())

@@ -1,4 +1,4 @@
-//! A machine's `init` or `join` and its node, connected as the binary connects them.
+//! Runs a simulated machine: its `init` or `join`, and then its node, with the parts connected as the binary connects them.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -26,7 +26,7 @@ use crate::{
 };
 
 impl Run {
-    /// Runs `work` in the node's process. The result is an error if that crashes first.
+    /// Runs `work` in the node's process. The result is an error if the process crashes first.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -41,7 +41,8 @@ impl Run {
 }
 
 impl Env {
-    /// Sets the machine up unless it is, and runs its node until it is removed. `boot` is one moment on both clocks.
+    /// Sets the machine up if necessary, and runs its node until the machine is removed. `boot` is one moment on both the
+    /// virtual clock and the wall clock.
     pub(super) async fn run_node(self, boot: (Instant, i64), tasks: TaskGroup) -> Result<()> {
         let dir = self.directory();
         if !dir.has(Directory::CONFIG) {
@@ -102,7 +103,7 @@ impl Env {
         if let Some(secret) = secret {
             let caller = Caller {
                 key: &dir.key(Directory::NODE_KEY)?,
-                // This network does not check it.
+                // Any key will do, because the simulated network does not check the root.
                 root: &machine.key.clone(),
             };
             let hubs = self.lock()?.hub_addresses();
@@ -129,7 +130,7 @@ impl Env {
 }
 
 impl State {
-    /// Lets `hub` handle a request that has come from `from`. Returns `None` if it does not arrive.
+    /// Lets `hub` handle a request that has come from `from`. Returns `None` if the request does not arrive.
     pub(super) fn serve(
         &self,
         from: usize,
@@ -146,9 +147,10 @@ impl State {
             password_file: None,
         };
         let is_reachable = self.hosts[from].side == self.hosts[hub].side;
-        is_reachable.then(|| {
-            run.spawn(async move { server.respond(&key, Some(ip_address(from)), request).await })
-        })
+        if !is_reachable {
+            return None;
+        }
+        Some(run.spawn(async move { server.respond(&key, Some(ip_address(from)), request).await }))
     }
 
     fn hub_addresses(&self) -> Vec<HubAddress> {
@@ -156,7 +158,7 @@ impl State {
             .hosts
             .iter()
             .map(|host| &host.machine)
-            .filter(|one| one.role == Role::Site);
+            .filter(|machine| machine.role == Role::Site);
         hubs.map(|hub| (hub.address(hub.port), None)).collect()
     }
 }
@@ -205,7 +207,7 @@ impl Network for Env {
         host.map(ip_address).into_iter().collect()
     }
 
-    /// A machine whose node does not run is off.
+    /// No machine refuses a connection, because a simulated machine whose node does not run is switched off.
     async fn refuses(&self, _: &str) -> bool {
         false
     }
@@ -219,7 +221,7 @@ pub(super) fn ip_address(host: usize) -> IpAddr {
     [192, 0, 2, u8::try_from(host).unwrap()].into()
 }
 
-/// A node that exchanges settings, but does not run with them. `rollout::plan` has the simulation of that.
+/// A node that exchanges settings, but does not run with them. The tests of `rollout::plan` simulate how settings are applied.
 struct AnySettings;
 
 #[async_trait]

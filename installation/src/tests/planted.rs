@@ -1,4 +1,6 @@
-//! Plants bugs in the real code, and requires the simulation to find each of them.
+//! Switches deliberate bugs on in the real code, and requires the simulation to find each bug.
+//!
+//! The `planted!` macro marks the places. A simulation that misses a planted bug would also miss a real bug of that kind.
 
 use std::cell::Cell;
 
@@ -39,9 +41,9 @@ pub(crate) enum Bug {
     OverratesDataThatWasLeftOut,
     /// A machine adopts the record of a listed hub, whoever has made it.
     AdoptsAnyNewerRecord,
-    /// A hub that has missed a removal passes on the settings and epochs of the removed one.
+    /// A hub that has missed a removal passes on the settings and epochs of the removed hub.
     TrustsAHubThatWasOff,
-    /// Such a hub can tell the others that they are removed.
+    /// A hub that has missed a removal can make the other machines stop as removed.
     BelievesAnyHub,
     /// A gateway keeps a record that only a stolen hub has given it.
     GatewayKeepsAForgedRecord,
@@ -64,7 +66,7 @@ impl Bug {
     }
 }
 
-/// The last machine misses some writes, and is recovered from all the same. Then the others return.
+/// Recovers from the last machine, although it has missed some writes. Then the other machines return.
 fn recover_from_an_old_copy(shape: Shape) -> Result<()> {
     let last = shape.machines() - 1;
     let others: Vec<_> = (0..last).collect();
@@ -184,7 +186,8 @@ fn replacement_of_a_running_machine_is_found() {
     );
 }
 
-/// Finds a seed that shows `bug`, and checks that it passes without that. `first` is the one that has last shown it.
+/// Finds a seed that shows `bug`, and checks that the same seed passes without the bug. `first` is the seed that has last
+/// shown the bug.
 #[track_caller]
 fn assert_thief_finds(bug: Bug, role: Role, first: u64, symptom: &str) {
     PLANTED.set(Some(bug));

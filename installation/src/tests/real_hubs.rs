@@ -1,6 +1,6 @@
-//! Runs installations with the real hubs, links and mirrors in place of their model.
+//! Runs simulated installations with the real hubs, links and mirrors instead of the model of the hubs.
 //!
-//! The members and their quorums remain a model, and `data` gives each cluster real keys. Certificates have random
+//! The etcd members and their quorums remain a model, and `data` gives each cluster real keys. Certificates have random
 //! lengths, so a seed does not repeat these runs packet by packet.
 
 mod arbiter;
@@ -67,10 +67,8 @@ fn run(
 impl Installation<'_> {
     async fn add(&self, region: &'static str, role: Role) -> Result<usize> {
         let is_first = self.world.lock().hosts.is_empty();
-        let host = self
-            .world
-            .add_via((!is_first).then_some(0), region, role)
-            .await?;
+        let inviter = if is_first { None } else { Some(0) };
+        let host = self.world.add_via(inviter, region, role).await?;
         self.settle()
             .await
             .with_context(|| format!("after a machine has joined {region}"))?;

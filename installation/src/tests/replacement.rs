@@ -1,4 +1,4 @@
-//! Machines that lose their disks, and join again with a reusable token.
+//! Tests simulated machines that lose their disks, and then take their former place by joining again with a reusable token.
 
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
@@ -65,7 +65,7 @@ fn is_listed(state: &State, host: usize) -> Result<bool> {
 
 #[test]
 fn every_machine_in_turn_joins_again_without_an_operator_or_a_restart_of_others() {
-    // The only machine of the only site has nothing to join.
+    // Skip the first shape, because the only machine of the only site has nothing to join.
     check_all(SHAPES[1..].iter().step_by(sample(2)).map(|shape| {
         simulate(*shape, 1, async |world| {
             let mut secrets = Vec::new();

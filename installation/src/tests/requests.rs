@@ -1,4 +1,4 @@
-//! Sends every request with every kind of key.
+//! Tests the hubs' table of permissions, by sending every request with every kind of key in the simulated installation.
 
 use anyhow::{Result, ensure};
 use tokio::time::timeout;
@@ -16,10 +16,10 @@ use crate::{
 /// The secret of the token that [`every_request`] asks for.
 pub(super) const FORGED_TOKEN: [u8; 1] = [66];
 
-/// The value that it gives `log.level`.
+/// The value that [`every_request`] tries to give `log.level`.
 pub(super) const FORGED_LEVEL: &str = "trace";
 
-/// Returns one request of each kind from `caller`. Those that harm a machine are aimed at `victim`.
+/// Returns one request of each kind from `caller`. The requests that harm a machine are aimed at `victim`.
 pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubRequest> {
     let id = victim.id().to_string();
     let token = Invitation {
@@ -89,7 +89,7 @@ fn name_of(request: &HubRequest) -> String {
         .as_str()
         .or(value
             .as_object()
-            .and_then(|it| Some(it.keys().next()?.as_str())))
+            .and_then(|object| Some(object.keys().next()?.as_str())))
         .unwrap()
 }
 

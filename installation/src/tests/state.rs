@@ -1,4 +1,7 @@
-//! Everything outside the nodes, and the invariants.
+//! The state of the simulated world outside the nodes, and the invariants that the simulation checks.
+//!
+//! The state consists of the machines' files and processes, the etcd clusters, the network partitions, and all writes. The
+//! two main invariants are that no acknowledged write is discarded, and that no cluster exists twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,11 +35,11 @@ pub(super) struct State {
     pub(super) acknowledged: BTreeMap<Epoch, usize>,
     /// The databases that a fault or an operator has destroyed.
     pub(super) excused: Vec<usize>,
-    /// The most time that a call to etcd takes longer.
+    /// The longest extra time that a call to etcd takes.
     pub(super) slowness: Duration,
     /// The number of steps after which the machine that performs the last one crashes.
     pub(super) fuse: Option<usize>,
-    /// Whether that machine is lost for good.
+    /// Whether the machine that crashes is lost for good.
     pub(super) is_fuse_fatal: bool,
     /// The gateways that reach the hubs through a neighbour.
     pub(super) tunnels: Vec<String>,
@@ -61,13 +64,13 @@ pub(super) struct Write {
 pub(super) struct Host {
     pub(super) machine: Machine,
     pub(super) region: &'static str,
-    /// From its token. `None` for the first machine.
+    /// The secret of the machine's token. `None` for the first machine.
     pub(super) secret: Option<Vec<u8>>,
-    /// By path.
+    /// The contents of the machine's files, by path.
     pub(super) files: BTreeMap<String, Vec<u8>>,
     pub(super) run: Option<Run>,
     pub(super) starts_at: Option<Instant>,
-    /// Machines reach each other if this is equal.
+    /// The machine's side of a network partition. Machines reach each other if they are on the same side.
     pub(super) side: usize,
     pub(super) clock_error_ms: i64,
     /// The hub's newest epoch and its home. It survives a restart.
@@ -80,9 +83,9 @@ pub(super) struct Run {
     pub(super) process: Arc<Process>,
     pub(super) tasks: TaskGroup,
     pub(super) driver: Option<Arc<Driver>>,
-    /// By `Kind`.
+    /// The running etcd members, indexed by `Kind`.
     pub(super) members: [Option<Member>; 2],
-    /// The record that the hub follows, while one runs.
+    /// The record that the hub follows, while a hub runs.
     pub(super) hub: Option<Arc<Record>>,
     /// The hub, if it is real.
     pub(super) site: Option<Arc<Site>>,
@@ -100,7 +103,7 @@ pub(super) struct Env {
 }
 
 impl Env {
-    /// Fails once the process has crashed, so that the code up to its next await has no effect.
+    /// Locks the state. Fails once the process has crashed, so that the process's code up to its next await has no effect.
     pub(super) fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.state.lock();
         if state.hosts[self.host]
@@ -178,10 +181,13 @@ impl State {
 
     pub(super) fn count_step(&mut self, host: usize) {
         if self.fuse == Some(0) {
-            self.kill(
-                host,
-                (!self.is_fuse_fatal).then_some(secs(1 + fastrand::u64(..8))),
-            );
+            let downtime = secs(1 + fastrand::u64(..8));
+            let restart = if self.is_fuse_fatal {
+                None
+            } else {
+                Some(downtime)
+            };
+            self.kill(host, restart);
         }
         self.fuse = self.fuse.and_then(|left| left.checked_sub(1));
     }
@@ -252,7 +258,7 @@ impl State {
         Ok(())
     }
 
-    /// Every acknowledged write is in some machine's data, or in a file that waits for an operator.
+    /// Checks that every acknowledged write is in some machine's data, or in a file that waits for an operator.
     pub(super) fn check_nothing_is_discarded(&self) -> Result<()> {
         let places = ["site/data/", "site/next", "site/kept-", "lost-writes"];
         let mut copies: Vec<_> = self
@@ -273,7 +279,8 @@ impl State {
         Ok(())
     }
 
-    /// No site and no arbiter has two clusters of the same generation with a quorum. A thief can found any for itself.
+    /// Checks that no site and no arbiter has two clusters of the same generation with a quorum. A thief's own clusters do
+    /// not count.
     pub(super) fn check_one_cluster(&self) -> Result<()> {
         let stolen = self.lies.as_ref().map(|lies| lies.host);
         let mut seen = BTreeSet::new();

@@ -1,6 +1,7 @@
-//! A thief uses the keys of one machine before and after its removal, also through a hub that was off meanwhile.
+//! Simulates a thief who uses the keys of one machine before and after its removal, also through a hub that was off during
+//! the removal.
 //!
-//! The checks are the table in `docs/security.md`.
+//! The checks correspond to the table of what a stolen key can do in `docs/security.md`.
 
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
@@ -24,7 +25,7 @@ use crate::{
     settings::{ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SharedSettings},
 };
 
-/// The operator's machine. It is the first home, and no thief has it.
+/// The operator's machine. It is in the first home, and is never stolen.
 const OPERATOR: usize = 0;
 
 /// The secret of the gateways' reusable token.
@@ -33,7 +34,7 @@ const TOKEN: [u8; 1] = [1];
 /// How often a thief tries its reusable token with fields that it has made up.
 const JOINS: usize = 40;
 
-/// A shape, the hub that a thief may have, and one that may be off.
+/// Each entry has a shape, the hub that a thief may have, and a hub that may be off.
 const INSTALLATIONS: [(Shape, usize, usize); 3] = [
     (Shape(&[1, 2], true), 1, 2),
     (Shape(&[1, 1, 1], true), 1, 2),
@@ -55,9 +56,9 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
             world.lock().hosts[host].secret = Some(secret);
         }
         let mut thief = Thief::new(world, host, random.u64(..))?;
-        let mut informed: Vec<_> = (0..=gateway).filter(|one| *one != host).collect();
+        let mut informed: Vec<_> = (0..=gateway).filter(|index| *index != host).collect();
         thief.attack(random.usize(..6)).await?;
-        // Until the requests that were open have ended, and the next ones have got the thief's responses.
+        // Wait until the open requests have ended, and the next requests have got the thief's responses.
         sleep(RESPONSE_TIMEOUT + secs(10)).await;
         check_unharmed(&world.lock(), &informed, &thief).context("before the removal")?;
         if role == Role::Gateway {
@@ -74,7 +75,7 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
 
         let is_off = random.u8(..4) > 0;
         if is_off {
-            informed.retain(|one| *one != sleeper);
+            informed.retain(|index| *index != sleeper);
             world.lose(&[sleeper]);
             sleep(secs(5)).await;
         }
@@ -162,7 +163,7 @@ async fn remove_stolen(world: &World, host: usize) -> Result<()> {
                 .await;
         }
     }
-    // The worst that it can do now is to take its votes away.
+    // The worst that the thief can do now is to take the votes of its etcd members away.
     world.lose(&[host]);
     recover_unless_writes_continue(world).await
 }
@@ -194,7 +195,10 @@ fn check_unharmed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<(
         let record = record_of(state, index)?;
         ensure!(!host.is_gone(), "the thief has stopped {name}");
         ensure!(
-            record.machines.iter().all(|one| one.name != ACCOMPLICE),
+            record
+                .machines
+                .iter()
+                .all(|machine| machine.name != ACCOMPLICE),
             "{name} has the thief's record"
         );
         ensure!(
@@ -204,15 +208,19 @@ fn check_unharmed(state: &State, hosts: &[usize], thief: &Thief<'_>) -> Result<(
                 .all(|token| token.hash != token_hash(&FORGED_TOKEN)),
             "{name} has the thief's token"
         );
-        for one in record.machines.iter().chain(&record.removed) {
-            check_dialable(&one.client_address(Kind::Arbiter))?;
-            let bytes = serde_json::to_vec(one)?.len();
-            ensure!(bytes <= ENTRY_BYTES_MAX, "{} fills the record", one.name);
+        for machine in record.machines.iter().chain(&record.removed) {
+            check_dialable(&machine.client_address(Kind::Arbiter))?;
+            let bytes = serde_json::to_vec(machine)?.len();
+            ensure!(
+                bytes <= ENTRY_BYTES_MAX,
+                "{} fills the record",
+                machine.name
+            );
         }
         let witnesses = record
             .machines
             .iter()
-            .filter(|one| one.role == Role::Witness);
+            .filter(|machine| machine.role == Role::Witness);
         ensure!(witnesses.count() < 5, "the thief fills the record");
         ensure!(
             !host.text("settings.json").contains(FORGED_LEVEL),
@@ -288,10 +296,8 @@ pub(super) fn remove_the_running_home() -> Result<()> {
         world.order(1, Order::Recover).await?;
         world
             .until(secs(30), |state| {
-                state.hosts[0]
-                    .is_gone()
-                    .then_some(())
-                    .context("it is not removed")
+                ensure!(state.hosts[0].is_gone(), "it is not removed");
+                Ok(())
             })
             .await?;
         world.settle().await

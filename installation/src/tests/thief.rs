@@ -1,4 +1,7 @@
-//! Someone who has the disk of one machine, and its place in the network.
+//! The attacker of the theft simulation, who has the disk of one machine and that machine's place in the network.
+//!
+//! The thief sends every request that it can sign, answers in place of a stolen hub, forges records, and damages the
+//! arbiter. `theft.rs` checks what remains of that after the machine's removal.
 
 use std::sync::Arc;
 
@@ -47,7 +50,7 @@ pub(super) struct Lies {
 }
 
 impl State {
-    /// Returns the thief's response, if a request goes to its address and it has one.
+    /// Returns the thief's response, if a request goes to the thief's address and the thief has a response prepared.
     pub(super) fn lie(
         &self,
         from: usize,
@@ -65,7 +68,9 @@ impl State {
         match request {
             HubRequest::Sync(_) => {
                 let is_spared = lies.spares_hubs && self.hosts[from].machine.role == Role::Site;
-                reply.record = lies.record.clone().filter(|_| !is_spared);
+                if !is_spared {
+                    reply.record.clone_from(&lies.record);
+                }
                 reply.settings.clone_from(&lies.settings);
                 if reply.record.is_none() && reply.settings.is_none() {
                     return None;
@@ -86,17 +91,17 @@ pub(super) struct Thief<'a> {
     /// The secret of the machine's token, which is reusable for a gateway or a witness.
     token: Vec<u8>,
     random: Rng,
-    /// The newest record and settings that it has.
+    /// The newest record and settings that the thief has.
     record: Record,
     settings: SharedSettings,
-    /// All settings that it has seen or made, as text.
+    /// All settings that the thief has seen or made, as text.
     pub(super) seen: String,
-    /// The certificates that it has got for other machines' addresses.
+    /// The certificates that the thief has got for other machines' addresses.
     pub(super) poses_as: Vec<String>,
-    /// Whether the operator has removed the machine. Until then a hub may do everything, so this thief leaves out what no
-    /// removal is meant to undo.
+    /// Whether the operator has removed the machine. Until then a hub may do everything, so the thief leaves out the
+    /// attacks that no removal is meant to undo.
     pub(super) is_removed: bool,
-    /// When it has begun, in Unix milliseconds and on virtual time.
+    /// When the thief has begun, in Unix milliseconds and on virtual time.
     start: (i64, Instant),
 }
 
@@ -124,7 +129,7 @@ impl<'a> Thief<'a> {
         })
     }
 
-    /// Does `count` things that its keys allow.
+    /// Performs `count` random attacks that the thief's keys allow.
     pub(super) async fn attack(&mut self, count: usize) -> Result<()> {
         for _ in 0..count {
             self.read_disk()?;
@@ -195,7 +200,7 @@ impl<'a> Thief<'a> {
         let victim = self.victim();
         let hub = self.random.usize(..self.world.lock().hosts.len());
         for request in every_request(&self.machine, &victim) {
-            // The operator is to find the machine in the list.
+            // Do not leave before the removal, because the operator has to find the machine in the list.
             if self.random.bool() && (self.is_removed || !matches!(request, HubRequest::Leave)) {
                 self.send(hub, request).await;
             }
@@ -361,7 +366,7 @@ impl<'a> Thief<'a> {
             record
                 .machines
                 .push(machine(&self.machine.region, ACCOMPLICE, Role::Site));
-            // It removes another hub, or pretends to know of its own removal.
+            // The forged record removes another hub, or pretends to include the thief's own removal.
             let removal = Removal {
                 key: if self.random.bool() {
                     victim.key
@@ -432,7 +437,9 @@ impl<'a> Thief<'a> {
         let name = self.machine.name.clone();
         match self.random.u8(..3) {
             0 => self.change_arbiter(|arbiter| {
-                arbiter.members.retain(|one| one.name.starts_with(&name))
+                arbiter
+                    .members
+                    .retain(|member| member.name.starts_with(&name))
             }),
             1 => self.add_arbiter_member(true),
             _ => self.change_arbiter(|arbiter| {
@@ -458,9 +465,8 @@ impl<'a> Thief<'a> {
     /// Does nothing unless the thief's own member is part of a quorum.
     fn change_arbiter(&self, change: impl FnOnce(&mut Cluster)) {
         let state = &mut *self.world.lock();
-        if let Some(cluster) = state
-            .voting(self.host, Kind::Arbiter)
-            .filter(|_| !self.is_removed)
+        if !self.is_removed
+            && let Some(cluster) = state.voting(self.host, Kind::Arbiter)
         {
             change(&mut state.clusters[cluster]);
         }

@@ -1,4 +1,5 @@
-//! What the holder of a reusable token can do to the record. These tests need no simulation.
+//! Tests what the holder of a reusable token can do to the record (the installation's list of machines), such as filling it
+//! or hiding a stolen gateway. These tests need no simulation.
 
 use anyhow::{Context, Result, ensure};
 use meridian_revlog::Epoch;
@@ -48,7 +49,11 @@ fn largest(region: &str, role: Role, number: usize) -> Result<Machine> {
     let host = format!("{name}.{name}.{name}.{}", &name[..61]);
     Ok(Machine {
         host: host.parse()?,
-        site_address: (role == Role::Witness).then(|| format!("{host}:65535").parse().unwrap()),
+        site_address: if role == Role::Witness {
+            Some(format!("{host}:65535").parse().unwrap())
+        } else {
+            None
+        },
         name,
         ..machine(region, "any", role)
     })
@@ -62,7 +67,7 @@ fn flood(role: Role) -> Result<()> {
         if admit(&mut record, &new, 1).is_err() {
             break;
         }
-        // The first ones leave again.
+        // The first 200 machines leave again.
         if number < 200 {
             record.leave(&new.key, Some("us"))?;
             ensure!(record.has_revoked(&new.key));
@@ -215,9 +220,9 @@ fn former_witness_loses_its_connections_to_the_arbiter() -> Result<()> {
 #[test]
 fn host_of_another_token_is_taken_before_a_machine_has_joined_with_it() -> Result<()> {
     let mut record = installation("sa", Role::Gateway)?;
-    let mut other = token(4, "eu", Role::Gateway);
-    other.grant.hosts.push("10.0.0.9".to_owned());
-    record.invite(&[other], 0)?;
+    let mut rival = token(4, "eu", Role::Gateway);
+    rival.grant.hosts.push("10.0.0.9".to_owned());
+    record.invite(&[rival], 0)?;
     let at_balancer = |region| -> Result<Machine> {
         let mut new = machine(region, "pod", Role::Gateway);
         new.host = "10.0.0.9".parse()?;

@@ -1,4 +1,7 @@
-//! A whole installation, and its operator.
+//! [`World`]: a whole simulated installation, and the actions of its operator.
+//!
+//! Tests use it to add machines, inject faults, run commands, and wait until the installation has *settled*, which means
+//! that all remaining machines work and protect each other.
 
 use std::{collections::BTreeSet, fmt::Write, sync::Arc, time::Duration};
 
@@ -26,14 +29,14 @@ use crate::{
     directory::CERTIFICATE, etcd::Kind, keys::check_fresh, record::tests::machine,
 };
 
-/// The last one is the witness's.
+/// The simulated regions. The last region is the witness's.
 pub(super) const REGIONS: [&str; 4] = ["us", "eu", "ap", "sa"];
 
 const ACKNOWLEDGE: &str = "wait for `meridian lost-writes --acknowledge`";
 
 const TICK: Duration = Duration::from_millis(500);
 
-/// Longer than anything that needs no operator, with a few retries.
+/// How long the installation may take to settle. This is longer than anything that needs no operator, including a few retries.
 pub(super) const SETTLE_TIMEOUT: Duration = secs(200);
 
 /// How long the operator waits before following the advice.
@@ -44,7 +47,7 @@ pub(super) struct World(Arc<Mutex<State>>);
 
 impl Drop for World {
     fn drop(&mut self) {
-        // The drivers refer to the state.
+        // Stop the nodes explicitly. Their drivers refer to the state, so the state would otherwise never be freed.
         self.lock()
             .hosts
             .iter_mut()
@@ -67,7 +70,8 @@ impl World {
             let host = |ip| Some(&hosts[(0..hosts.len()).find(|host| ip_address(*host) == ip)?]);
             let (from, to) = host(from.ip()).zip(host(to.ip()))?;
             let delay_ms = if from.region == to.region { 1 } else { 10 };
-            (from.side == to.side).then(|| Duration::from_millis(delay_ms))
+            let is_connected = from.side == to.side;
+            is_connected.then(|| Duration::from_millis(delay_ms))
         }));
         Ok(())
     }
@@ -88,7 +92,8 @@ impl World {
             .iter()
             .zip(REGIONS)
             .flat_map(|(count, region)| vec![(region, Role::Site); *count]);
-        for (region, role) in machines.chain(has_witness.then_some(("sa", Role::Witness))) {
+        let witness = has_witness.then_some(("sa", Role::Witness));
+        for (region, role) in machines.chain(witness) {
             let host = self.add(region, role).await?;
             let has_started = |state: &State| {
                 ensure!(state.driver(host).is_some(), "the machine has not started");
@@ -106,9 +111,11 @@ impl World {
     /// Adds a machine that runs `init` or `join` until that succeeds. Returns its index.
     pub(super) async fn add(&self, region: &'static str, role: Role) -> Result<usize> {
         let is_first = self.lock().hosts.is_empty();
-        let home = (!is_first)
-            .then(|| self.lock().writing_home())
-            .transpose()?;
+        let home = if is_first {
+            None
+        } else {
+            Some(self.lock().writing_home()?)
+        };
         self.add_via(home.map(|home| home.host), region, role).await
     }
 
@@ -148,7 +155,7 @@ impl World {
         let index = self.lock().hosts.len();
         let mut machine = machine(region, &format!("{region}-{index}"), role);
         machine.key = key.public();
-        // Real links would ask DNS for a name.
+        // Use an IP address, because real links would ask DNS for a name.
         if self.lock().data.is_some() {
             machine.host = ip_address(index).into();
         }
@@ -226,7 +233,8 @@ impl World {
         self.settle().await.context("with an operator")
     }
 
-    /// Runs `meridian recover` on one machine, and again where that says to. Returns the machine on which it succeeded.
+    /// Runs `meridian recover` on the machine `first`, and again on the machine that a refusal names. Returns the machine
+    /// on which the command succeeded.
     pub(super) async fn recover(&self, first: usize) -> Result<usize> {
         let Err(refusal) = self.order(first, Order::Recover).await else {
             return Ok(first);
@@ -258,7 +266,7 @@ impl World {
         bail!("the node has crashed")
     }
 
-    /// Runs `meridian remove` on `via`, or `meridian leave` if that is `host`.
+    /// Removes `host` with `meridian remove` on `via`, or with `meridian leave` if `via` is `host`.
     pub(super) async fn remove(&self, via: usize, host: usize) -> Result<()> {
         let id = self.lock().hosts[host].machine.id().to_string();
         tracing::info!("removing {id}");
@@ -320,7 +328,8 @@ impl World {
         Ok(())
     }
 
-    /// The verdict advises a recovery if the home or the arbiter is lost. All other advice is the nodes' own.
+    /// Does what the status advises. The status's verdict advises a recovery if the home or the arbiter is lost. All other
+    /// advice comes from the nodes' own problems.
     async fn follow_advice(&self) {
         let present = self.lock().present();
         let home = self.lock().writing_home();

@@ -1,4 +1,8 @@
-//! Opens TCP connections, and drives the [`Search`] that chooses between them.
+//! Opens TCP connections to another machine's port, and performs the I/O for the [`Search`] that chooses between paths.
+//!
+//! A [`Target`] is the machine and service to reach. It can dial the machine directly, take a detour through a third
+//! machine, or open a tunnel inside the node's existing link to its hub. A [`Driver`] runs these attempts when the search
+//! asks for them, and reports their results to the search. The router and the dialler of links are the callers.
 
 use std::{
     future::poll_fn,
@@ -35,13 +39,13 @@ use crate::{
     tunnel,
 };
 
-/// What all searches of one router use, besides the list of machines.
+/// The state that all path searches of one router share, besides the list of machines.
 #[derive(Default)]
 pub(super) struct SearchContext {
     pub(super) history: History,
     /// A node of the region that reaches the home without a detour.
     pub(super) neighbour: Option<NodeName>,
-    /// The node's link to its hub, and where its tunnels run.
+    /// The node's link to its hub, and the task group in which tunnels through that link run.
     pub(super) hub: Option<(WeakLink, TaskGroup)>,
 }
 
@@ -53,7 +57,7 @@ pub(crate) struct Connection {
     pub(crate) remote: SocketAddr,
 }
 
-/// A service of a machine.
+/// The destination of a connection: one service of one machine.
 pub(crate) struct Target {
     pub(super) routes: Arc<Routes>,
     pub(super) peer: Peer,
@@ -64,7 +68,7 @@ pub(crate) struct Target {
     pub(super) context: Arc<Mutex<SearchContext>>,
 }
 
-/// Performs the actions of a [`Search`]. Dropping it cancels all attempts.
+/// Performs the actions of a [`Search`]. Dropping the driver cancels all attempts.
 pub(crate) struct Driver<'a> {
     target: &'a Target,
     detours: Vec<&'a Peer>,
@@ -85,12 +89,12 @@ impl Target {
         &self.peer.name
     }
 
-    /// The address that this machine has to use instead of the target's own.
+    /// The address of the target's site, if this machine has to dial that instead of the target's own address.
     pub(crate) fn site_address(&self) -> Option<&str> {
         self.routes.site_address(&self.peer)
     }
 
-    /// Whether `error` of [`Self::connect`] shows that the machine is up and its node is not.
+    /// Whether an `error` from [`Self::connect`] shows that the machine is up but its node is stopped.
     pub(super) fn is_stopped(&self, error: &RouteError) -> bool {
         let has_balancer = self.site_address().is_some();
         error.failure.shows_stopped_node(has_balancer)
@@ -101,7 +105,7 @@ impl Target {
         self.find_connection(Goal::Direct).await
     }
 
-    /// Connects along the first path that works. If all paths fail, returns the error of the direct one.
+    /// Connects along the first path that works. If all paths fail, returns the error of the direct path.
     pub(super) async fn connect_any(&self) -> Result<Connection, RouteError> {
         self.find_connection(Goal::Stream).await
     }
@@ -120,7 +124,8 @@ impl Target {
         })
     }
 
-    /// Records that `path` has led to the target, outside a search for any path.
+    /// Records that `path` has reached the target. Only a caller that has tested a single path needs this: a search across
+    /// several paths records its own result.
     pub(super) fn note_path(&self, path: &Path) {
         self.context.lock().history.note_path(self.name(), path);
     }
@@ -161,6 +166,7 @@ impl Target {
         })
     }
 
+    /// Dials `next`, sends the header and waits for the reply. `hops` is how often the connection may be passed on from there.
     async fn attempt(&self, next: &Peer, hops: u32) -> Result<Connection, RouteFailure> {
         let routes = &self.routes;
         let (mut stream, remote) = match routes.site_address(next) {
@@ -180,7 +186,8 @@ impl Target {
             Origin::Own | Origin::Machine(_) => {
                 header.signature = routes.signer.sign(&header.signed_part(&next.receiver()));
             }
-            // This machine's signature would give the stranger the rights of a machine.
+            // A stranger's header stays unsigned, because this machine's signature would give the stranger the rights of a
+            // machine.
             Origin::Stranger => {}
         }
         stream.write_all(&header.to_bytes()).await?;
@@ -233,7 +240,7 @@ impl<'a> Driver<'a> {
             match self.search.next_action() {
                 Some(Action::Connect(via)) => self.connect(via),
                 Some(Action::Cancel(attempt)) => {
-                    self.running.retain(|(other, _)| *other != attempt)
+                    self.running.retain(|(running, _)| *running != attempt)
                 }
                 Some(Action::Handshake(handshake)) => return Request::Handshake(handshake),
                 Some(Action::Finish(outcome)) => return Request::Finish(outcome),
@@ -267,7 +274,8 @@ impl<'a> Driver<'a> {
         let target = self.target;
         let connecting = match via {
             Via::Direct => {
-                // A load balancer may pick a sibling, which then has to pass the connection on.
+                // A load balancer may pick another machine of the target's site, which then needs one hop to pass the
+                // connection on.
                 let hops = u32::from(target.site_address().is_some());
                 target.attempt(&target.peer, hops).boxed()
             }
@@ -319,14 +327,15 @@ pub(super) async fn connect_plain(
     routes: Option<&Routes>,
     address: &str,
 ) -> io::Result<(Stream, SocketAddr)> {
-    // A NAT or a load balancer may not let a machine reach its own address.
+    // Reach this machine's own ports over loopback, because a NAT or a load balancer may not let a machine reach its own address.
     if let (Some(Routes { me, listen, .. }), Some((host, port))) = (routes, dns::split(address))
         && listen.is_unspecified()
         && me.has_host(host)
         && (me.port..=me.port + Service::ArbiterPeer.offset()).contains(&port)
     {
         let local = net::connect_tcp(&[(Ipv4Addr::LOCALHOST, port).into()], OnDrop::Finish).await;
-        // A command may run in another container than its node, and `hub.listen` may have another port.
+        // If loopback fails for the main port, fall back to the advertised address. A command may run in another container
+        // than its node, and `hub.listen` may have another port.
         if local.is_ok() || port != me.port {
             return local;
         }

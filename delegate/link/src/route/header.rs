@@ -1,4 +1,8 @@
-//! The start of a connection to a machine's port: a header, and one byte in reply.
+//! The wire format at the start of a TCP connection to a machine's port.
+//!
+//! The caller sends a [`Header`] that names the target machine and service, and receives a one-byte [`Reply`]. The header
+//! lets any machine that accepts the connection pass it on to the target. `dial.rs` writes headers, and `port.rs` reads
+//! them.
 
 use std::io;
 
@@ -7,31 +11,31 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::name::NodeName;
 
-/// No proxy takes this for HTTP or TLS. The last byte is the version.
+/// The first bytes of a header. They cannot be mistaken for HTTP or TLS by a proxy. The last byte is the version.
 const MAGIC: [u8; 4] = *b"\0MR\x01";
 
-/// Three names, a signature and a ticket.
+/// The size limit of a header, which leaves room for three names, a signature and a ticket.
 const HEADER_BYTES_MAX: u16 = 1024;
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum Service {
-    /// Nothing follows. It tests the path.
+    /// A test of the path. No data follows the reply.
     Ping = 0,
     /// The packets of a link to the hub.
     Hub = 1,
-    /// The packets of a link to the node, from its region.
+    /// The packets of a link to the node's relay, which serves the other nodes of its region.
     Relay = 2,
-    /// The record, the settings and the certificates.
+    /// Requests for the installation's record (its list of machines), settings and certificates.
     Installation = 3,
-    /// etcd's client protocol, at the member of the arbiter.
+    /// etcd's client protocol, at the machine's member of the arbiter (the etcd cluster that decides on failovers).
     ArbiterClient = 4,
-    /// etcd's peer protocol, at the same member.
+    /// etcd's peer protocol, at the machine's member of the arbiter.
     ArbiterPeer = 5,
 }
 
 impl Service {
-    /// What to add to a machine's first port for the service's address.
+    /// The number to add to a machine's first port to get the port in the service's address.
     pub const fn offset(self) -> u16 {
         match self {
             Self::Ping | Self::Hub | Self::Installation => 0,
@@ -49,11 +53,13 @@ impl Service {
 /// For whom a machine opens a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// For itself.
+    /// The machine opens the connection for itself.
     Own,
-    /// For a machine that has signed its header. The connection counts against that machine's share of each port.
+    /// The machine passes on the connection of this machine, which has signed its header. The connection counts against the
+    /// named machine's share of each port.
     Machine(NodeName),
-    /// For a caller without a valid signature. The header is not signed, so that the caller gains no right on the way.
+    /// The machine passes on the connection of a caller without a valid signature. The new header is not signed either, so
+    /// that the caller gains no rights on the way.
     Stranger,
 }
 
@@ -68,13 +74,13 @@ impl Origin {
     }
 }
 
-/// Says where a connection is going.
+/// Names the destination and the sender of a connection.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Header {
     /// A [`Service`].
     #[prost(enumeration = "Service", tag = "1")]
     pub(super) service: i32,
-    /// The machine that is meant. Read it with [`Self::target()`].
+    /// The machine that the caller wants to reach. Read this field with [`Self::target()`].
     #[prost(message, required, tag = "2")]
     pub(super) target: NodeName,
     /// How often the connection may still be passed on: once within the target's site, and once before that.
@@ -86,16 +92,17 @@ pub(super) struct Header {
     /// An [`Origin`]. Read it with [`Self::origin()`].
     #[prost(message, optional, tag = "5")]
     pub(super) origin: Option<NodeName>,
-    /// The sender's signature. It earns a share of the port's connections, and no other right.
+    /// The sender's signature. A valid signature gives the connection a share of the port's connections and lets the port
+    /// route it. The service still authenticates the caller with TLS.
     #[prost(string, tag = "6")]
     pub(super) signature: String,
-    /// Proves that the caller has a token. It earns such a share too.
+    /// Proves that the caller has a token for joining. A valid ticket also gives the connection a share of the port's connections.
     #[prost(bytes = "vec", tag = "7")]
     pub(super) ticket: Vec<u8>,
 }
 
 impl Header {
-    /// Reads a header, and nothing beyond it. Fails if it is malformed. The caller must set a deadline.
+    /// Reads a header, and nothing beyond it. Fails if the header is malformed. The caller must set a deadline.
     pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let magic = stream.read_u32().await?.to_be_bytes();
         let length = stream.read_u16().await?;
@@ -107,7 +114,8 @@ impl Header {
         Ok(Self::decode(&*bytes)?)
     }
 
-    /// Returns `None` for the header of a machine that joins. It has no name of another machine yet, and gets no reply.
+    /// Returns the target, or `None` for the header of a machine that is joining. Such a machine has no list of machine
+    /// names yet, and gets no reply.
     pub(super) fn target(&self) -> Option<&NodeName> {
         if self.target == NodeName::default() {
             return None;
@@ -129,7 +137,8 @@ impl Header {
         [&MAGIC[..], &(body.len() as u16).to_be_bytes(), &body].concat()
     }
 
-    /// What the sender signs. It names the receiver, so that the receiver cannot use the header anywhere else.
+    /// Returns the bytes that the sender signs. They include the receiver's name, so that the receiver cannot reuse the
+    /// header at another machine.
     pub(super) fn signed_part(&self, receiver: &str) -> Vec<u8> {
         let unsigned = Self {
             signature: String::new(),
@@ -148,7 +157,7 @@ impl Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Reply {
     Accepted = 0xE0,
-    /// The target has accepted, behind the machine that replies.
+    /// The machine that replies has passed the connection on, and the target has accepted it.
     PassedOn = 0xE1,
     /// The target's host is up, but the service does not run there.
     NotRunning = 0xE2,

@@ -1,4 +1,7 @@
-//! What the earlier TCP connections of this machine have shown about the paths to the others. It does no I/O.
+//! Stores the results of this machine's earlier TCP connections, which tune the next path search. This module does no I/O.
+//!
+//! If the last connection to a machine needed a detour through a third machine, the next search starts its detours sooner.
+//! If a machine behind a load balancer has stopped replying, the next search opens fewer connections to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,17 +12,17 @@ use tokio::time::Instant;
 
 use crate::{name::NodeName, socket::Path, timeouts::TIMEOUTS};
 
-/// The state that one search for a path leaves for the next.
+/// The results of earlier path searches, per machine.
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// The machines to which the last connection has needed a detour.
     distant: BTreeSet<NodeName>,
-    /// When the first dial of each machine since its last reply has begun.
+    /// For each machine, the time of the first dial since its last reply.
     unanswered: BTreeMap<NodeName, Instant>,
 }
 
 impl History {
-    /// The head start of the direct paths to `peer` over the first detour.
+    /// How long the direct paths to `peer` are tried before the first detour starts.
     pub(super) fn detour_delay(&self, peer: &NodeName) -> Duration {
         if self.distant.contains(peer) {
             TIMEOUTS.head_start

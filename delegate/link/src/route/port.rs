@@ -1,4 +1,12 @@
-//! A machine's TCP port. It hands each connection to a service, or passes it on.
+//! Serves a machine's one TCP port: hands each connection to a local service, or passes it on to another machine.
+//!
+//! 1. A new connection waits in the `silent` pool until its header has arrived.
+//! 2. The port checks the header's signature and asks the routing table whether the sender may reach the target.
+//! 3. The connection moves to the `members` pool if a machine has signed the header or the header has a valid ticket (the
+//!    proof of a token for joining). Otherwise it moves to the small `strangers` pool.
+//! 4. The port replies with one byte, and delivers the connection or splices it to the next machine.
+//!
+//! The port may be public. The pools are separate so that strangers can never use up the connections that machines need.
 
 use std::{
     io,
@@ -28,29 +36,33 @@ use crate::{
     task,
 };
 
-/// The time for a header, and again for the first byte after it.
+/// How long the port waits for a header, and then again for the first byte after the header.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections without a header so far. They cost little, and that of a machine must outlast a flood for a round trip.
+/// The limit on connections that have not sent a header yet. It is high because they cost little, and because a machine's
+/// connection must survive a flood for one round trip.
 const SILENT_MAX: usize = 4096;
 
-/// Connections with neither a valid signature nor a valid ticket.
+/// The limit on connections that have neither a valid signature nor a valid ticket.
 pub(super) const STRANGERS_MAX: usize = 256;
 
-/// Each of a thousand machines has a link and a request for the record open, and some are passed on.
+/// The limit on the connections of machines. Each of a thousand machines keeps a link and a request for the installation's
+/// record open, and some further connections are passed on.
 const MEMBERS_MAX: usize = 4096;
 
-/// The first byte of a TLS handshake. A caller that knows no machine by name and has no token sends no header.
+/// The first byte of a TLS handshake. A caller that has neither a list of machines nor a token starts with TLS instead of a header.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 /// How versions 1 and 2 of HAProxy's PROXY protocol start.
 const PROXY_PROTOCOLS: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
 
-/// Connections that are accepted before any is served. Far fewer than [`STRANGERS_MAX`].
+/// How many connections the accept loop takes before it yields to their tasks. This must be far below [`STRANGERS_MAX`].
 const ACCEPTS_PER_TURN: usize = 16;
 
-/// Serves the port at `address` until `tasks` stop. Give it threads on which no client's work runs, because the
-/// arbiter depends on it.
+/// Serves the port at `address` until `tasks` stop.
+///
+/// `tasks` should have threads on which no client's work runs. The arbiter's traffic passes through this port, and a delay
+/// of that traffic can cause a failover.
 pub fn open_port(
     router: &Arc<Router>,
     address: SocketAddr,
@@ -58,7 +70,8 @@ pub fn open_port(
 ) -> Result<(), BindError> {
     let _threads = tasks.enter();
     let mut connections = net::listen_tcp(address)?.enumerate();
-    // A connection that is passed on takes two descriptors, and over a third of them are left for everything else.
+    // Stay within the limit on open files. A connection that is passed on takes two descriptors, so these shares leave
+    // over a third of the descriptors for everything else.
     let files = meridian_runtime::os::raise_open_files_limit().unwrap_or(u64::MAX);
     let members_max = (files / 4).min(MEMBERS_MAX as u64) as usize;
     let silent_max = (files / 8).min(SILENT_MAX as u64) as usize;
@@ -78,7 +91,7 @@ pub fn open_port(
                     tracing::trace!(%source, %error, "connection failed");
                 }
             });
-            // In a flood, a machine's header is read before later connections can evict it.
+            // Yield regularly, so that in a flood a machine's header is read before later connections evict its connection.
             if count % ACCEPTS_PER_TURN == 0 {
                 tokio::task::yield_now().await;
             }
@@ -109,8 +122,9 @@ impl Port {
             slot = self.slot_for(token, source);
             return (self.deliver(Service::Installation, stream, (Path::Tcp, source), slot)).await;
         }
-        // After a stall, most callers in the backlog have given up. To serve them would keep it full. Tokio sees the
-        // end of a new connection only after it has polled its sockets.
+        // Drop the connection if the caller has already closed it. After a stall, most callers in the backlog have given
+        // up, and serving them would keep the backlog full. The yield is needed because Tokio sees the end of a new
+        // connection only after it has polled its sockets.
         tokio::task::yield_now().await;
         if let Some(error) = hang_up(&mut stream).now_or_never() {
             return Err(error);
@@ -143,7 +157,7 @@ impl Port {
         self.deliver(service, stream, (path, source), slot).await
     }
 
-    /// `owner` names the caller's machine or token, unless it is a stranger.
+    /// Takes a slot in the pool for the caller. `owner` names the caller's machine or token, and is `None` for a stranger.
     fn slot_for(&self, owner: Option<String>, source: SocketAddr) -> Slot {
         match owner {
             Some(owner) => self.members.take(owner),
@@ -215,7 +229,10 @@ async fn while_held<T>(slot: &Slot, work: impl Future<Output = T>) -> io::Result
 async fn read_header(stream: &mut BufReader<Stream>) -> io::Result<Option<Header>> {
     static WARNED: Once = Once::new();
     let start = stream.fill_buf().await?;
-    if PROXY_PROTOCOLS.iter().any(|one| start.starts_with(one)) {
+    if PROXY_PROTOCOLS
+        .iter()
+        .any(|greeting| start.starts_with(greeting))
+    {
         WARNED.call_once(|| {
             tracing::warn!(
                 "a connection has used the PROXY protocol. Turn that off at the load balancer"
@@ -241,7 +258,8 @@ async fn reply(stream: &mut BufReader<Stream>, reply: Reply) -> io::Result<()> {
     stream.write_u8(reply as u8).await
 }
 
-/// Waits until the caller uses the connection. It tries several paths, and no service should see those that it drops.
+/// Replies with `Accepted`, and waits until the caller uses the connection. A caller tries several paths at once, and no
+/// service should see the connections that the caller then drops.
 async fn accept(stream: &mut BufReader<Stream>) -> io::Result<()> {
     reply(stream, Reply::Accepted).await?;
     match timeout(HEADER_TIMEOUT, stream.fill_buf()).await?? {
@@ -273,12 +291,12 @@ async fn pass_to_arbiter(mut stream: BufReader<Stream>, target: &Target) -> io::
     splice(Box::new(stream), member).await
 }
 
-/// Copies in both directions. When one has ended, the other gets a short time to finish.
-pub(super) async fn splice(one: Stream, other: Stream) -> io::Result<()> {
-    let (from_one, to_one) = tokio::io::split(one);
-    let (from_other, to_other) = tokio::io::split(other);
-    let forth = pin!(copy(from_one, to_other));
-    let back = pin!(copy(from_other, to_one));
+/// Copies data in both directions. When one direction has ended, the other direction gets a short time to finish.
+pub(super) async fn splice(left: Stream, right: Stream) -> io::Result<()> {
+    let (from_left, to_left) = tokio::io::split(left);
+    let (from_right, to_right) = tokio::io::split(right);
+    let forth = pin!(copy(from_left, to_right));
+    let back = pin!(copy(from_right, to_left));
     let (first, rest) = select(forth, back).await.factor_first();
     let last = timeout(HEADER_TIMEOUT, rest).await?;
     first.and(last)

@@ -1,6 +1,8 @@
-//! An HTTP proxy on loopback, through which the machine's member of the arbiter reaches the other members.
+//! An HTTP proxy on loopback, through which this machine's member of the arbiter reaches the other members.
 //!
-//! etcd sends `CONNECT` for each peer connection if `HTTPS_PROXY` is set. TLS stays between the two members.
+//! The arbiter is a small etcd cluster across regions that decides on failovers. Its members are stock etcd, which cannot
+//! use Meridian's routes by itself. But if `HTTPS_PROXY` is set, etcd sends `CONNECT` for each peer connection, and this
+//! proxy then finds a path with the router. TLS runs end to end between the two members.
 
 use std::{
     io,
@@ -31,7 +33,7 @@ use crate::{
 
 const REQUEST_BYTES_MAX: u64 = 4096;
 
-/// Serves the proxy until `tasks` stop. Returns its URL, with a password that keeps the machine's other users out.
+/// Serves the proxy until `tasks` stop. Returns the proxy's URL, with a random password that keeps the machine's other users out.
 pub fn open_proxy(router: &Arc<Router>, tasks: &TaskGroup) -> io::Result<String> {
     let _threads = tasks.enter();
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -63,7 +65,7 @@ pub fn open_proxy(router: &Arc<Router>, tasks: &TaskGroup) -> io::Result<String>
 
 struct Proxy {
     router: Arc<Router>,
-    /// The line that each request must have.
+    /// The header line with the password, which each request must contain.
     authorization: String,
     strangers: Arc<Pool>,
 }
@@ -86,7 +88,7 @@ impl Proxy {
         };
         let connection = match connected {
             Ok(connection) => connection,
-            // etcd logs the text.
+            // The status line includes the error, because etcd logs that text.
             Err(error) => {
                 return (stream.write_all(format!("HTTP/1.1 502 {error}\r\n\r\n").as_bytes()))
                     .await;
@@ -96,7 +98,8 @@ impl Proxy {
         let is_detour = matches!(connection.path, Path::Detour(_));
         tokio::select! {
             result = splice(Box::new(stream), connection.stream) => result,
-            // etcd then connects again. Otherwise the loss of the region in between would also separate the two others.
+            // Close a connection on a detour as soon as the direct path works, so that etcd reconnects directly. Otherwise
+            // the loss of the region in between would also separate the two other regions.
             () = wait_for_direct_path(&target), if is_detour => Ok(()),
         }
     }

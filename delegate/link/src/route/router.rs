@@ -1,4 +1,7 @@
-//! Turns an address into a connection to its machine, and hands incoming connections to their services.
+//! [`Router`]: turns the address of a service into a connection to its machine, and hands incoming connections to local services.
+//!
+//! Each machine has one router. The `installation` crate gives it the list of machines, and links, requests to hubs and the
+//! arbiter's etcd clients all dial through it. The parent module explains how paths are found.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,10 +34,12 @@ use crate::{
     tunnel,
 };
 
-/// Connections that wait for their service.
+/// The limit on incoming connections that wait for their service to accept them.
 const INCOMING_MAX: usize = 64;
 
-/// A machine's connections to the others. Without [`Routes`], it dials each address as it is, and links use only UDP.
+/// Opens and accepts one machine's connections to the other machines.
+///
+/// Until it has [`Routes`], the router dials each address unchanged, and links use only UDP.
 #[derive(Default)]
 pub struct Router {
     state: Mutex<State>,
@@ -51,7 +56,7 @@ struct State {
 /// A connection for a service of this machine.
 pub struct Incoming {
     pub(super) connection: Connection,
-    /// `None` for a tunnel, which counts against the quota of its link.
+    /// The connection's slot in the port's pool. It is `None` for a tunnel, which counts against the quota of its link instead.
     pub(super) slot: Option<Slot>,
     pub(super) is_stranger: bool,
 }
@@ -60,7 +65,10 @@ impl Incoming {
     /// The caller's address, unless another machine has passed the connection on.
     pub fn source(&self) -> Option<IpAddr> {
         let Connection { path, remote, .. } = &self.connection;
-        (*path <= Path::Tcp).then_some(remote.ip())
+        match path {
+            Path::Udp | Path::Tcp => Some(remote.ip()),
+            Path::Sibling | Path::Detour(_) => None,
+        }
     }
 
     /// Whether the caller has shown neither a machine's signature nor a token's ticket.
@@ -78,7 +86,8 @@ impl Incoming {
         (self.connection.path.clone(), self.connection.remote)
     }
 
-    /// Runs `handler`. It is cancelled if the port needs the room for a caller with fewer connections.
+    /// Runs `handler` on the connection. The handler is cancelled if the port evicts the connection in favour of a caller
+    /// with fewer connections.
     pub async fn serve<F: Future>(self, handler: impl FnOnce(Stream) -> F) {
         let serving = handler(self.connection.stream);
         match &self.slot {
@@ -96,8 +105,8 @@ impl Router {
         self.state.lock().routes = Some(Arc::new(routes));
     }
 
-    /// Makes requests to [`Service::Installation`] start with the `ticket` of a token. A port then keeps them apart from
-    /// those of strangers, although it does not know this machine.
+    /// Makes requests to [`Service::Installation`] start with the `ticket` of a token for joining. The receiving port then
+    /// keeps these requests apart from those of strangers, although this machine is not in its list yet.
     pub fn set_ticket(&self, ticket: Vec<u8>) {
         self.state.lock().ticket = ticket;
     }
@@ -114,15 +123,16 @@ impl Router {
         self.state.lock().routes.clone()
     }
 
-    /// Returns the connections for `service`. It counts as running until the receiver is dropped.
+    /// Returns the incoming connections for `service`. The service counts as running until the receiver is dropped.
     pub fn accept(&self, service: Service) -> mpsc::Receiver<Incoming> {
         let (sender, receiver) = mpsc::channel(INCOMING_MAX);
         self.state.lock().services.insert(service, sender);
         receiver
     }
 
-    /// Connects to the `service` that has `address` in its region, along the first path that works. An address of no
-    /// known machine is dialled as it is. The caller must set a deadline. Cancel-safe.
+    /// Connects to the `service` that has `address` in its region, along the first path that works.
+    ///
+    /// An address that belongs to no known machine is dialled unchanged. The caller must set a deadline. Cancel-safe.
     pub async fn open(&self, address: &str, service: Service) -> io::Result<Stream> {
         let Some(target) = self.target(address, service) else {
             let (mut stream, _) = connect_plain(None, address).await?;
@@ -156,7 +166,8 @@ impl Router {
         needed.map(|peer| routes.entry(peer)).collect()
     }
 
-    /// Tests the direct path to each hub and witness, and from it if this machine `is_listening`. Describes each result.
+    /// Tests the direct path to each hub and witness, and describes each result. If this machine `is_listening` and is not
+    /// a gateway, the path back to this machine is tested too.
     pub async fn check_paths(&self, is_listening: bool) -> Vec<(NodeName, Result<String, String>)> {
         let Some(routes) = self.routes() else {
             return Vec::new();
@@ -193,7 +204,7 @@ impl Router {
         })
     }
 
-    /// Names a node of the region that reaches the home without a detour. It is the first choice for a detour.
+    /// Sets the node of this region that is the first choice for a detour. That node must reach the home without a detour.
     pub fn set_neighbour(&self, name: Option<NodeName>) {
         self.context.lock().neighbour = name;
     }
@@ -203,7 +214,7 @@ impl Router {
         self.context.lock().hub = link.map(|link| (link.downgrade(), tasks.clone()));
     }
 
-    /// Serves a tunnel that the peer of `link` has opened.
+    /// Serves a tunnel (a byte stream to [`Service::Installation`] inside a link) that the peer of `link` has opened.
     pub async fn serve_tunnel(&self, link: &Link, mut send: SendStream, recv: RecvStream) {
         if let Some(service) = self.service(Service::Installation)
             && send.frame(Bytes::new()).await.is_ok()
@@ -211,7 +222,8 @@ impl Router {
             let (stream, carrying) = tunnel::open(send, recv);
             let connection = Connection {
                 stream,
-                // QUIC may not have validated the link's address yet, so it proves nothing.
+                // Mark the connection as a detour, so that no service trusts its source address. QUIC may not have
+                // validated the link's address yet.
                 path: Path::Detour(link.peer().to_string()),
                 remote: link.remote_address(),
             };
@@ -231,7 +243,8 @@ impl Router {
     }
 }
 
-/// Connects to the managed etcd members. Those of the arbiter are behind their machines' ports.
+/// Connects etcd clients to managed etcd members. The arbiter's members on other machines are reached through those
+/// machines' ports.
 impl Connector for Router {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
@@ -277,8 +290,10 @@ async fn check_path(
         && let Err(RouteFailure::Unreachable | RouteFailure::NotRunning) =
             ping(me).connect_through(peer).await
     {
-        let shared = (me.site_address.clone()).filter(|_| name.region != me.name.region);
-        let address = shared.unwrap_or_else(|| me.address());
+        let address = match &me.site_address {
+            Some(shared) if name.region != me.name.region => shared.clone(),
+            Some(_) | None => me.address(),
+        };
         return Err(format!("{name} cannot reach this machine at TCP {address}"));
     }
     Ok(format!("{name} responds at TCP {}", routes.entry(peer)))

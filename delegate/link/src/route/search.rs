@@ -1,8 +1,9 @@
-//! The state machine that chooses the path to a machine. It does no I/O.
+//! The state machine that chooses the network path to another machine. It does no I/O.
 //!
-//! A [`Search`] starts several [`Attempt`]s, the better ones first, and takes the first that succeeds. An attempt does
-//! not wait for the earlier ones to fail, because a firewall that drops packets reports nothing. The delays between the
-//! attempts are in [`crate::timeouts`]. The [`Goal`] decides which attempts there are:
+//! A machine may be reachable over UDP, over direct TCP, or only by a *detour* through a third machine. A [`Search`] starts
+//! several [`Attempt`]s, the better paths first, and takes the first attempt that succeeds. An attempt does not wait for
+//! the earlier attempts to fail, because a firewall that drops packets reports nothing. The delays between the attempts are
+//! in [`crate::timeouts`]. The [`Goal`] decides which attempts there are:
 //!
 //! | goal | attempts | an attempt has succeeded when |
 //! |---|---|---|
@@ -13,9 +14,13 @@
 //!
 //! Behind a load balancer, the direct attempt consists of several connections. [`direct`] chooses between them.
 //!
-//! The driver performs each [`Action`] of [`Search::next_action`]. It then waits for a result or until
-//! [`Search::wake_at`], and passes that [`Event`] to [`Search::handle`]. The search is over with [`Action::Finish`].
-//! The machine only stores and returns the connections (`C`) and links (`L`), so tests use plain values for them.
+//! The driver in `dial.rs` repeats these steps until it gets [`Action::Finish`]:
+//!
+//! 1. It performs each [`Action`] that [`Search::next_action`] returns.
+//! 2. It waits for the result of an attempt, or until [`Search::wake_at`].
+//! 3. It passes that [`Event`] to [`Search::handle`].
+//!
+//! The state machine only stores and returns the connections (`C`) and links (`L`), so tests use plain values for them.
 
 mod direct;
 
@@ -40,15 +45,15 @@ pub(crate) enum Goal {
     Direct,
     /// A TCP connection on any path.
     Stream,
-    /// A link.
+    /// A QUIC link to the machine.
     Link {
-        /// The working path of an existing link, if the search is for a better one.
+        /// The working path of an existing link, if the search is for a better path.
         current: Option<Path>,
         udp: UdpStatus,
     },
 }
 
-/// What a search needs of the machine and the service that it leads to.
+/// The facts that a search needs about the machine and the service to reach.
 #[derive(Clone, Debug)]
 pub(super) struct Destination {
     pub(super) name: NodeName,
@@ -57,7 +62,7 @@ pub(super) struct Destination {
     pub(super) address: String,
     /// How many machines are behind that address, if it is a load balancer's.
     pub(super) backends: Option<usize>,
-    /// How many machines were drawn for detours.
+    /// How many machines the routing table has picked as candidates for a detour.
     pub(super) detours: usize,
     /// Whether the service can also be reached inside the node's link to its hub.
     pub(super) has_tunnel: bool,
@@ -79,9 +84,9 @@ pub(crate) enum Via {
     Direct,
     /// The node's link to its hub.
     Tunnel,
-    /// The machine with this index among those that were drawn for detours.
+    /// The detour candidate with this index.
     Detour(usize),
-    /// A random one of those machines.
+    /// A random detour candidate.
     AnyDetour,
 }
 
@@ -99,7 +104,7 @@ pub(super) enum Event<C, L> {
     Connection(Via, Result<Found<C>, RouteFailure>),
     /// The result of an [`Action::Handshake`].
     Handshake(Attempt, Result<Found<L>, LinkError>),
-    /// [`Search::wake_at`] has passed. The driver reports the results that are ready first.
+    /// The time of [`Search::wake_at`] has passed. The driver reports all results that are ready before it reports this event.
     Timer,
 }
 
@@ -110,9 +115,9 @@ pub(super) enum Action<C, L> {
     Connect(Via),
     /// Run a QUIC handshake.
     Handshake(Handshake<C>),
-    /// Drop everything that is running for this attempt, and report no result of it.
+    /// Drop everything that is running for this attempt, and report no result for the attempt.
     Cancel(Attempt),
-    /// Drop everything that is running, and return this.
+    /// Drop everything that is running, and return this outcome.
     Finish(Outcome<C, L>),
 }
 
@@ -149,7 +154,7 @@ pub(super) struct Search<C, L> {
     direct_connections: u32,
     /// Why the direct attempt of a search for a connection has failed.
     direct_failure: Option<RouteFailure>,
-    /// The last error of a search for a link that says more than a timeout.
+    /// In a search for a link, the last error that is more informative than a timeout.
     link_error: Option<LinkError>,
     deadline: Option<Instant>,
     actions: VecDeque<Action<C, L>>,
@@ -164,14 +169,14 @@ enum Step<C> {
 const DIRECT: Attempt = Attempt::Tcp(Via::Direct);
 
 impl Goal {
-    /// Whether the driver has to draw machines for detours.
+    /// Whether the search may use detours, so that the driver has to pick candidates for them.
     pub(super) fn takes_detours(&self, service: Service) -> bool {
         match self {
             Self::Direct => false,
             Self::Link {
                 current: Some(_), ..
             } => false,
-            // Between regions, links to a relay only measure the round-trip time.
+            // A link to a relay in another region exists only to measure the round-trip time, so it takes no detour.
             Self::Stream | Self::Link { current: None, .. } => service != Service::Relay,
         }
     }
@@ -215,7 +220,7 @@ impl<C, L> Search<C, L> {
         search
     }
 
-    /// Applies an event. It must not be called after [`Action::Finish`].
+    /// Applies an event. Must not be called after [`Action::Finish`].
     pub(super) fn handle(&mut self, event: Event<C, L>, now: Instant, history: &mut History) {
         match event {
             Event::Connection(Via::Direct, result) => self.on_direct_result(result, now, history),
@@ -246,8 +251,8 @@ impl<C, L> Search<C, L> {
     fn plan_stream(&mut self, now: Instant, history: &History) {
         self.plan(DIRECT, now);
         if self.destination.has_tunnel {
-            // The tunnel comes before the detours. A machine in between could pass a link on and stall the
-            // revocations, but it cannot stall those inside the link.
+            // The tunnel comes before the detours. A machine on a detour could forward the node's link but stall its
+            // requests for revocations. That machine cannot single out the requests that travel inside the link.
             let delay = history.detour_delay(&self.destination.name);
             self.plan(Attempt::Tcp(Via::Tunnel), now + delay);
         } else {
@@ -266,11 +271,12 @@ impl<C, L> Search<C, L> {
         if !udp.is_avoided {
             self.plan(Attempt::Udp, now);
         } else if current.is_none() {
-            // A flow that may fall silent is still better than no path.
+            // UDP is avoided because its flows keep falling silent. Try it last, because such a flow is still better than no path.
             self.plan(Attempt::Udp, now + TIMEOUTS.last_resort_delay);
         }
         if current != Some(Path::Tcp) {
-            // Load balancers seldom pass UDP. Where UDP works, it is two round trips ahead anyway.
+            // TCP starts at once if UDP is unlikely to work: load balancers seldom pass UDP. If UDP does work, its
+            // handshake is still two round trips ahead.
             if self.has_balancer() || udp.has_needed_tcp {
                 self.plan(DIRECT, now);
             } else {
@@ -296,7 +302,7 @@ impl<C, L> Search<C, L> {
     }
 
     fn schedule(&mut self, step: Step<C>, at: Instant) {
-        let index = self.scheduled.partition_point(|(other, _)| *other <= at);
+        let index = self.scheduled.partition_point(|(due, _)| *due <= at);
         self.scheduled.insert(index, (at, step));
     }
 
@@ -370,7 +376,8 @@ impl<C, L> Search<C, L> {
     fn on_connection(&mut self, via: Via, found: Found<C>, now: Instant, history: &mut History) {
         match &self.goal {
             Goal::Direct | Goal::Stream => {
-                // A direct connection that had no other attempt to overtake says nothing about the need for detours.
+                // Do not record a direct connection that had no competing attempt: its success does not show that detours
+                // are unnecessary.
                 if via != Via::Direct || self.open.len() > 1 {
                     history.note_path(&self.destination.name, &found.path);
                 }
@@ -384,8 +391,8 @@ impl<C, L> Search<C, L> {
                 if via == Via::Direct {
                     self.direct_connections += 1;
                 } else if self.direct_connections > 0 {
-                    // The peer has accepted a direct connection, so it is probably just busy. More handshakes would
-                    // make that worse.
+                    // Delay the handshake on this detour. The peer has accepted a direct connection, so it is probably
+                    // just busy, and more handshakes would add to its load.
                     at += TIMEOUTS.last_resort_delay;
                 }
                 self.schedule(Step::Handshake(via, found.value), at);
@@ -408,8 +415,10 @@ impl<C, L> Search<C, L> {
         }
     }
 
-    /// The caller should not wait for all detours to a stopped node. But a firewall may refuse connections too, so one
-    /// indirect attempt starts at once.
+    /// Replaces all remaining attempts with one short indirect attempt, after the machine has refused the direct connection.
+    ///
+    /// The node is probably stopped, so the caller should not wait for every detour. But a firewall may refuse connections
+    /// too, so the search cannot simply give up.
     fn plan_last_attempt(&mut self, now: Instant) {
         self.scheduled.clear();
         for attempt in std::mem::take(&mut self.open) {
@@ -434,10 +443,11 @@ impl<C, L> Search<C, L> {
     fn on_handshake_failure(&mut self, attempt: Attempt, error: LinkError, now: Instant) {
         self.open.remove(&attempt);
         match error {
-            // The failure of a direct path says more than that of a detour, and any failure more than a timeout.
+            // Keep the most informative error: ignore the failure of a detour, and prefer any other failure to a timeout.
             _ if attempt != Attempt::Udp && attempt != DIRECT => {}
             LinkError::Timeout => {}
-            // The sibling in the middle may have crashed, and the balancer may give the next connection to another.
+            // Try again. The site's machine that passed the connection on may have crashed, and the load balancer may pick
+            // another machine next time.
             LinkError::Interrupted if attempt == DIRECT && self.may_repeat_handshake() => {
                 self.plan(DIRECT, now);
             }

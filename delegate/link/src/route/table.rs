@@ -1,4 +1,7 @@
-//! Where each machine is, and who carries what for whom. It does no I/O.
+//! The routing table: the address of each machine, and the rules for which machine passes on which connections. It does no I/O.
+//!
+//! The `installation` crate builds [`Routes`] from the installation's list of machines. The dialling side uses the table to
+//! choose addresses and detours (paths through a third machine). The TCP port uses it to check signatures and permissions.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -8,7 +11,7 @@ use meridian_runtime::dns;
 use super::header::{Header, Service};
 use crate::name::NodeName;
 
-/// Limits the work of one attempt to connect. The next one draws other detours.
+/// The most detours that one search tries, which limits its work. The next search picks its detours at random again.
 const DETOURS_MAX: usize = 4;
 
 /// The [`Header::hops`] that asks for a detour.
@@ -17,32 +20,33 @@ pub(super) const DETOUR_HOPS: u32 = 2;
 /// What a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerKind {
-    /// A machine of a site.
+    /// A machine of a site, which is a region with an etcd cluster.
     Hub,
-    /// Only a member of the arbiter.
+    /// A machine that runs only a member of the arbiter, the etcd cluster that decides on failovers.
     Witness,
-    /// Only its own region can reach it.
+    /// A machine that only serves clients. Only its own region can reach it.
     Gateway,
 }
 
 /// A machine of the installation.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its region and name.
+    /// The machine's region and name.
     pub name: NodeName,
-    /// What it runs.
+    /// What the machine runs.
     pub kind: PeerKind,
-    /// Its DNS name or IP address in its region.
+    /// The machine's DNS name or IP address in its region.
     pub host: String,
-    /// An address that stands for `host` in the peer URLs of the arbiter. Nobody dials it.
+    /// An address that replaces `host` in the peer URLs of the arbiter, so that etcd does not look up names of other
+    /// regions. The address is never dialled.
     pub placeholder: Option<IpAddr>,
-    /// Its first port. See [`Service::offset`].
+    /// The machine's first port. See [`Service::offset`].
     pub port: u16,
-    /// The `HOST:PORT` for other regions, unless they use `host`.
+    /// The `HOST:PORT` that other regions dial, such as a load balancer. If it is `None`, they dial `host`.
     pub site_address: Option<String>,
-    /// Its public key, for [`Signer::verify`].
+    /// The machine's public key, for [`Signer::verify`].
     pub key: Vec<u8>,
-    /// Whether it has started and has not left. Only then is it asked to carry connections.
+    /// Whether the machine has started and has not left. Only active machines are used for detours.
     pub is_active: bool,
 }
 
@@ -58,18 +62,18 @@ pub trait Signer: Send + Sync {
 pub struct Routes {
     /// This machine.
     pub me: Peer,
-    /// The address on which it listens.
+    /// The address on which this machine listens.
     pub listen: IpAddr,
-    /// All other machines. Of several with the same name or address, the first counts.
+    /// All other machines. If several have the same name or address, lookups return the first.
     pub others: Vec<Peer>,
-    /// Its key.
+    /// Signs with this machine's key.
     pub signer: Arc<dyn Signer>,
     /// The SHA-256 hashes of the valid tokens' tickets. See [`Router::set_ticket`](super::Router::set_ticket).
     pub tokens: Vec<Vec<u8>>,
 }
 
 impl Peer {
-    /// The `HOST:PORT` of its TCP port, in its region.
+    /// The `HOST:PORT` of the machine's TCP port, inside its region.
     pub(super) fn address(&self) -> String {
         self.address_of(match self.kind {
             PeerKind::Hub | PeerKind::Witness => Service::Hub,
@@ -92,7 +96,8 @@ impl Peer {
         self.host == host || host.contains(':') && self.host.parse().is_ok_and(is_same)
     }
 
-    /// The name of whoever may receive a connection to this machine. A load balancer picks any machine of a site.
+    /// The name for which a header to this machine is signed. For a hub that is the region, because a load balancer may
+    /// give the connection to any machine of the site.
     pub(super) fn receiver(&self) -> String {
         match self.kind {
             PeerKind::Hub => self.name.region.clone(),
@@ -122,7 +127,7 @@ impl Routes {
     pub(super) fn find(&self, address: &str, service: Service) -> Option<&Peer> {
         let (host, port) = dns::split(address)?;
         let first_port = port.checked_sub(service.offset())?;
-        // The private addresses of gateways repeat between regions.
+        // A gateway matches only within this region, because gateways of different regions may have the same private address.
         let offers = |peer: &Peer| {
             peer.kind != PeerKind::Gateway || service == Service::Relay && peer.is_near(&self.me)
         };
@@ -133,9 +138,12 @@ impl Routes {
         (self.all()).find(|peer| peer.port == first_port && has_host(peer) && offers(peer))
     }
 
-    /// The address that this machine has to use instead of `peer`'s own.
+    /// The address of `peer`'s site, if this machine has to dial that instead of `peer`'s own address.
     pub(super) fn site_address<'a>(&self, peer: &'a Peer) -> Option<&'a str> {
-        (peer.site_address.as_deref()).filter(|_| !peer.is_near(&self.me))
+        if peer.is_near(&self.me) {
+            return None;
+        }
+        peer.site_address.as_deref()
     }
 
     /// The `HOST:PORT` that this machine dials for `peer`.
@@ -146,11 +154,13 @@ impl Routes {
     /// How many machines may accept a connection to `peer`.
     pub(super) fn backends(&self, peer: &Peer) -> usize {
         let shared = self.site_address(peer);
-        let is_behind = |other: &&Peer| other.is_active && other.site_address.as_deref() == shared;
+        let is_behind =
+            |machine: &&Peer| machine.is_active && machine.site_address.as_deref() == shared;
         shared.map_or(1, |_| self.all().filter(is_behind).count().max(1))
     }
 
-    /// Draws the machines through which to try `target`: a gateway's `neighbour`, and then one of each site or witness.
+    /// Picks the machines through which to try a detour to `target`: first a gateway's `neighbour`, and then one random
+    /// machine of each site or witness.
     pub(super) fn detours(&self, target: &Peer, neighbour: Option<&NodeName>) -> Vec<&Peer> {
         planted!(NoDetours, return Vec::new());
         let me = &self.me;
@@ -163,11 +173,13 @@ impl Routes {
             (PeerKind::Gateway, _) => true,
             // Whether sites reach each other is an input of failover, so it must not depend on a gateway.
             (_, PeerKind::Gateway) => false,
-            // If sites reach another hub of a site better, that one should be elected.
+            // A hub or witness takes a detour only through a third region. If another hub of the same site is easier to
+            // reach, that hub should be elected instead.
             _ => !me.is_near(target) && !via.is_near(me) && !via.is_near(target),
         };
         let mut usable: Vec<_> = self.others.iter().filter(is_usable).collect();
-        // A fixed order would let one machine that accepts and then stalls hide all others.
+        // Shuffle, because with a fixed order one machine that accepts connections and then stalls would hide all other
+        // machines of its site.
         fastrand::shuffle(&mut usable);
         usable.sort_by_key(|via| Some(&via.name) != neighbour);
         let mut seen = BTreeSet::new();
@@ -176,7 +188,8 @@ impl Routes {
         usable
     }
 
-    /// Returns the machine that has signed `header` for this one, or `None` for a stranger.
+    /// Returns the machine that has signed `header` for this machine, or `None` for a stranger (a caller without a valid
+    /// signature).
     pub(super) fn sender_of(&self, header: &Header) -> Option<&Peer> {
         let message = header.signed_part(&self.me.receiver());
         let has_signed = |peer: &&Peer| self.signer.verify(&peer.key, &message, &header.signature);
@@ -186,11 +199,11 @@ impl Routes {
     /// Returns a name for the token whose ticket is in `header`, if that token is valid.
     pub(super) fn token_of(&self, header: &Header) -> Option<String> {
         let hash = digest(&SHA256, &header.ticket);
-        let token = self.tokens.iter().find(|it| *it == hash.as_ref())?;
+        let token = self.tokens.iter().find(|token| *token == hash.as_ref())?;
         Some(format!("token {}", token.escape_ascii()))
     }
 
-    /// Whether this machine serves or passes on a connection of `sender`.
+    /// Whether this machine serves or passes on a connection from `sender` to `target`. `sender` is `None` for a stranger.
     pub(super) fn permits(
         &self,
         sender: Option<&Peer>,
@@ -201,13 +214,13 @@ impl Routes {
         let me = &self.me;
         let is_local = target.name == me.name || hops > 0 && me.shares_site_with(target);
         let Some(sender) = sender else {
-            // It may want to join again, or has to learn that it was removed.
+            // A stranger may be a former machine that wants to join again, or that has yet to be informed of its removal.
             return is_local && matches!(service, Service::Installation | Service::Ping);
         };
         if service.is_arbiter() && [sender.kind, me.kind].contains(&PeerKind::Gateway) {
             return false;
         }
-        // A gateway chooses its own address, and could make this machine connect to any other.
+        // No detour leads to a gateway. A gateway chooses its own address, so it could make this machine connect to any host.
         let is_detour = hops >= DETOUR_HOPS && target.kind != PeerKind::Gateway;
         is_local || is_detour && (me.kind != PeerKind::Gateway || sender.is_near(me))
     }

@@ -1,4 +1,4 @@
-//! What a machine's port does for whom, on real sockets.
+//! Tests a machine's TCP port on real sockets: which callers it serves, which connections it passes on, and which it evicts.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -56,12 +56,13 @@ struct Machines {
     peers: Vec<Peer>,
     routers: Vec<Arc<Router>>,
     tasks: TaskGroup,
-    /// They keep other tests from taking the ports.
+    /// Sockets that keep other tests from taking the machines' ports.
     _reserved: Vec<TcpSocket>,
 }
 
 impl Machines {
-    /// Starts all but those in `stopped`. Each answers a request for the installation with whether it knows its source.
+    /// Starts all machines except those in `stopped`. Each machine answers a request to the installation service with
+    /// whether the connection has a proven source address.
     fn start(stopped: &[usize]) -> Self {
         let reserved: Vec<_> = MACHINES.iter().map(|_| reserve_port()).collect();
         let mut peers = Vec::new();
@@ -304,7 +305,7 @@ async fn strangers_displace_no_caller_with_a_token() {
             stream.read_exact(&mut greeting.to_vec()).await.unwrap();
             strangers.push(stream);
         }
-        // The port accepts in order, so it has seen all strangers after this.
+        // The port accepts connections in order, so after this call it has accepted all the strangers.
         join(TICKET).await;
 
         let header = Header {
@@ -324,7 +325,7 @@ async fn strangers_displace_no_caller_with_a_token() {
 async fn connection_whose_caller_has_left_is_not_served() {
     let machines = Machines::start(&[]);
     for target in [HOME, SIBLING, STANDBY] {
-        // The port runs on this thread, so the end arrives before it accepts.
+        // The port runs on this thread, so the connection has already ended when the port accepts it.
         let mut stream = std::net::TcpStream::connect(machines.address(HOME)).unwrap();
         let header = machines.header(FAR, HOME, target, Service::Installation);
         std::io::Write::write_all(&mut stream, &header.to_bytes()).unwrap();
@@ -432,7 +433,7 @@ async fn proxy_needs_its_password_and_leads_only_to_the_arbiter() {
 async fn machine_reaches_its_own_ports_without_its_address() {
     use meridian_runtime::connect::Connector;
     let machines = Machines::start(&[]);
-    // It has a space, so that no query is sent for it.
+    // The host name contains a space, so that no DNS query is sent for it.
     let me = Peer {
         host: "behind NAT".to_owned(),
         ..machines.peers[HOME].clone()

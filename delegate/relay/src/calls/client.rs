@@ -1,4 +1,15 @@
-//! The node's end of calls.
+//! The node's end of calls: [`LinkHome`] implements `Home` by sending each call to the hub, the node next to the home cluster.
+//!
+//! A call waits for a link to a hub, opens a stream, and waits for the response. What happens after a failure depends on
+//! how far the call got:
+//!
+//! - If no stream could be opened, the call fails as not sent.
+//! - If the hub reports that it has not sent the call to etcd, the call may go to the next hub.
+//! - If the link breaks after the stream was opened, the outcome is unknown. Only a call without side effects is repeated,
+//!   because a write may already have been executed.
+//!
+//! In synchronous mode, the hub may send the response to a write early, before clients may see its revision. The node then
+//! holds the response back until that revision is released (see `receive`).
 
 use std::{
     sync::{
@@ -50,7 +61,7 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_secs(3);
 /// A node that has reached no hub of any site for this long is cut off, so a failover would not help it.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longer than a hub holds back a response.
+/// How long a node holds back an early response while it waits for its own log. This is longer than a hub holds back a response.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Attempts for a request without side effects.
@@ -62,7 +73,7 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
     /// Waits for an open link to a hub.
     async fn hub(&self) -> Link;
 
-    /// Waits until this process's own hub leads. There is then no other hub to connect to.
+    /// Waits until the hub in this process serves as the home. There is then no other hub to connect to.
     async fn wait_until_own_hub_leads(&self) {
         std::future::pending().await
     }
@@ -75,7 +86,7 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
         None
     }
 
-    /// Whether no hub responds, not even that of a standby.
+    /// Whether no hub responds, not even the hub of a standby site.
     fn is_cut_off(&self) -> bool {
         false
     }
@@ -94,7 +105,7 @@ pub(crate) struct CurrentLinks {
     pub(crate) own_hub: Option<watch::Receiver<HubState>>,
     pub(crate) delegate: Mutex<Option<Link>>,
     pub(crate) relay: Option<Arc<Relay>>,
-    /// When the node last had a session with a hub, or was declined by one that is not the home's.
+    /// When the node last had a session with a hub, or was last declined by a hub that is not the home's.
     pub(crate) last_hub_contact: Mutex<Option<Instant>>,
 }
 
@@ -158,12 +169,12 @@ impl LinkProvider for CurrentLinks {
 /// The home, reached through a hub.
 pub(crate) struct LinkHome {
     client: Client,
-    /// Shared by the whole region while this node is the delegate.
+    /// Combines periodic read index requests. The whole region shares this batcher while this node is the delegate.
     pub(crate) region_index: Arc<ReadIndexBatcher>,
     status: Mutex<HomeStatus>,
     /// The [`Home::generation`] that the hub last reported.
     generation: AtomicU64,
-    /// The same for [`Home::failover_timeout`].
+    /// The [`Home::failover_timeout`] that the hub last reported.
     failover_timeout_ms: AtomicU32,
     tasks: TaskGroup,
 }
@@ -208,8 +219,8 @@ impl LinkHome {
                         .store(status.failover_timeout_ms, Ordering::Relaxed);
                     *self.status.lock() = status.into();
                 }
-                other => {
-                    let problem = other
+                unexpected => {
+                    let problem = unexpected
                         .err()
                         .unwrap_or_else(CallError::connection_lost)
                         .message;
@@ -263,8 +274,13 @@ impl Home for LinkHome {
 
     async fn unary(&self, mut call: Call) -> Result<Reply, CallError> {
         let _span = call.start_span("call hub");
-        let visible = call.method.is_write().then(|| self.client.0.visible());
-        let (history, visible) = visible.flatten().unzip();
+        // Only a write accepts an early response. The hub needs the id of this node's log history for that.
+        let visible = if call.method.is_write() {
+            self.client.0.visible()
+        } else {
+            None
+        };
+        let (history, visible) = visible.unzip();
         let frames = || {
             let head = CallHead {
                 history: history.unwrap_or(0),
@@ -350,7 +366,7 @@ impl Home for LinkHome {
         Ok(decoded.boxed())
     }
 
-    /// The caller sets the timeout and retries.
+    /// Has no timeout and no retries: the caller provides both.
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
         let frames = || FrameBuffer::new().message(&request);
         let (_, payload) = self
@@ -361,7 +377,7 @@ impl Home for LinkHome {
         policy.ok_or_else(CallError::connection_lost)
     }
 
-    /// The caller sets the timeout.
+    /// Has no timeout: the caller provides it.
     async fn stamps(&self, request: &StampRequest) -> StampResponse {
         let frames = || FrameBuffer::new().message(request);
         let response = self
@@ -403,7 +419,7 @@ impl Client {
                     link = self.0.hub() => link,
                     () = async { self.0.wait_until_own_hub_leads().await } => return Err(CallError::no_connection()),
                 };
-                // Fails only if the link has just closed.
+                // Opening fails only if the link has just closed. The loop then waits for the next link.
                 if let Ok((send, recv)) = link.open(kind).await {
                     return Ok((link, send, recv));
                 }
@@ -412,7 +428,7 @@ impl Client {
         wait_before_sending(LINK_TIMEOUT, deadline, opening).await?
     }
 
-    /// Sends a request and waits for its response. Repeats it at the next hub where that is safe.
+    /// Sends a request and waits for its response. Repeats the request at the next hub where that is safe.
     async fn request(
         &self,
         kind: StreamKind,
@@ -440,8 +456,8 @@ impl Client {
                 Some(deadline) => timeout_at(deadline, exchange).await.map_err(timed_out)?,
             };
             match result {
-                // The hub did not send the call to etcd, so the next hub may get it. A hub that stops has sent
-                // a notice, which can arrive after this response.
+                // The hub did not send the call to etcd, so it is safe to send the call to the next hub. Wait for the link
+                // to be replaced, because a stopping hub's notice can arrive after this response.
                 Ok(Err(error)) if error.outcome == Outcome::NotSent => {
                     let limit = if error.is_no_connection() {
                         LINK_TIMEOUT.saturating_sub(started.elapsed())
@@ -493,7 +509,10 @@ async fn wait_before_sending<T>(
     })
 }
 
-/// A response that the hub has sent early waits until `visible` reaches its revision, or else for the hub.
+/// Reads the response to a unary call.
+///
+/// The hub may send a response early, together with the unreleased revision that it depends on. Such a response is returned
+/// only when `visible` has reached that revision, or when the hub confirms the response in a second message.
 async fn receive(
     mut recv: RecvStream,
     visible: Option<&Watermark>,

@@ -1,4 +1,4 @@
-//! Conversions between the types of the `Home` trait and wire messages.
+//! Converts calls, errors and status between the types of the `Home` trait and the messages that travel between a node and its hub.
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,13 +41,15 @@ pub(crate) fn decode_metadata(entries: Vec<MetadataEntry>) -> Option<MetadataMap
         let value = HeaderValue::from_maybe_shared(value).ok()?;
         headers.try_append(key, value).ok()?;
     }
+    // A peer must not name a certificate's user through metadata. The hub sets this key itself, after it has checked the
+    // peer's rights.
     headers.remove(certificate_user::KEY);
     Some(MetadataMap::from_headers(headers))
 }
 
 impl CallHead {
     pub(super) fn new(method: Method, metadata: &MetadataMap, deadline: Option<Instant>) -> Self {
-        // Rounded up, so that the hub never gives up before the client does.
+        // The timeout is rounded up, so that the hub never gives up before the client does.
         let timeout_ms = deadline.map(|deadline| {
             let remaining = deadline.saturating_duration_since(Instant::now());
             u64::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
@@ -99,8 +101,12 @@ impl CallHead {
             send_by: None,
             early_reply: None,
             spares_reserved_keys: self.spares_reserved_keys,
-            author: (!self.author.is_empty())
-                .then(|| Arc::new(Author::from_fields(self.author.iter().map(String::as_str)))),
+            author: if self.author.is_empty() {
+                None
+            } else {
+                let fields = self.author.iter().map(String::as_str);
+                Some(Arc::new(Author::from_fields(fields)))
+            },
             origin: Origin {
                 node: 0,
                 user: self.user,
@@ -164,7 +170,7 @@ impl From<Failure> for WatchError {
 }
 
 impl From<QuotaExceeded> for Failure {
-    /// Clients retry after `Unavailable`.
+    /// Uses the code `Unavailable`, because clients retry after that code.
     fn from(_: QuotaExceeded) -> Self {
         let text = "meridian: this gateway has too many open streams, or too much unread data, at its hub; retry later";
         CallError::new(Code::Unavailable, text, Outcome::Rejected).into()

@@ -1,10 +1,16 @@
-//! Streaming calls: messages in both directions, with flow control per call.
+//! Streaming calls between a node (the client) and its hub (the server): messages in both directions, with flow control per call.
 //!
-//! Each frame starts with a tag. The client sends [`END`] after its last request and keeps sending credit. The
-//! server ends with [`FAILURE`], or finishes the stream on success. Either side cancels by resetting the stream.
+//! Each frame starts with a tag:
 //!
-//! QUIC's receive windows are large enough for the log, so the unread messages of a few calls could block the whole
-//! link. Each side therefore always reads its QUIC stream, and limits the sender with [`CREDIT`] frames instead.
+//! - [`MESSAGE`] carries one request or response.
+//! - [`CREDIT`] allows the other side to send more bytes.
+//! - [`END`] follows the client's last request. The client keeps sending credit afterwards.
+//! - [`FAILURE`] ends the call with an error from the server. On success, the server just finishes the stream.
+//!
+//! Either side cancels the call by resetting the stream.
+//!
+//! QUIC's own flow control is not enough. Its receive windows are sized for the log, so the unread messages of a few calls
+//! could block the whole link. Each side therefore always reads its QUIC stream, and limits the sender with credit instead.
 
 use std::sync::{
     Arc,
@@ -27,7 +33,7 @@ use crate::wire::{CallResponse, Failure, ResponseBody, Success};
 const MESSAGE: u8 = 0;
 const END: u8 = 1;
 const FAILURE: u8 = 2;
-/// Followed by the number of bytes consumed, as a varint.
+/// The tag of a frame that returns credit. The number of consumed bytes follows, as a varint.
 const CREDIT: u8 = 3;
 
 pub(super) type Responses = BoxStream<'static, Result<Bytes, Failure>>;
@@ -67,7 +73,7 @@ pub(super) async fn call(
     match response.await.map_err(connection_lost)?.body {
         Some(ResponseBody::Success(success)) => Ok((success, responses.fuse().boxed())),
         Some(ResponseBody::Failure(failure)) => Err(failure),
-        other => Err(connection_lost(other)),
+        unexpected => Err(connection_lost(unexpected)),
     }
 }
 
@@ -103,7 +109,7 @@ fn connection_lost<E>(_cause: E) -> Failure {
     CallError::connection_lost().into()
 }
 
-/// Returns a queue for received messages. Flow control limits its size.
+/// Returns a queue for received messages. The queue needs no bound of its own, because flow control limits its size.
 fn inbox(flow: Arc<FlowControl>) -> (mpsc::UnboundedSender<Bytes>, BoxStream<'static, Bytes>) {
     let (sender, mut receiver) = mpsc::unbounded_channel::<Bytes>();
     let messages = stream::poll_fn(move |context| receiver.poll_recv(context));
@@ -130,7 +136,7 @@ async fn read(
             FAILURE => return Err(Failure::decode(frame).unwrap_or_else(connection_lost)),
             CREDIT => flow
                 .add_credit(prost::encoding::decode_varint(&mut frame).map_err(connection_lost)?),
-            // A tag from a later release.
+            // Ignore a tag from a later release.
             _ => {}
         }
     }
@@ -143,7 +149,7 @@ enum Side {
     Server,
 }
 
-/// Sends messages as credit allows, and returns credit for consumed ones.
+/// Sends `messages` as far as the credit allows, and returns credit to the peer for the messages that this side has consumed.
 async fn write(send: &mut SendStream, flow: &FlowControl, mut messages: Responses, side: Side) {
     let mut ended = false;
     loop {

@@ -1,4 +1,9 @@
-//! Batches concurrent read index requests, so that they share one upstream request (a *probe*).
+//! Combines concurrent requests for the home's current revision (its *read index*) into one upstream request, a *probe*.
+//!
+//! A hub uses this for the linearizable reads of all its nodes. A delegate uses it for the periodic requests of its region.
+//!
+//! A request must never get the result of a probe that was sent before the request arrived, because that result may miss a
+//! write that was acknowledged in between. So a request waits in a list, and each new probe takes the whole list.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,17 +23,18 @@ pub(super) const REGION_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// With two probes in flight, batching adds at most half a probe's duration to a request.
 const HUB_IN_FLIGHT_MAX: usize = 2;
 
-/// The hub's limit while it holds revisions back, which delays probes too.
+/// The hub's limit on probes in flight while it holds revisions back for a standby. The limit is higher, because each probe
+/// then takes longer.
 const SLOW_IN_FLIGHT_MAX: usize = 32;
 
-/// Sustains the probe interval up to an RTT of 400 ms.
+/// The limit on a region's probes in flight. It sustains the probe interval up to an RTT of 400 ms.
 const REGION_IN_FLIGHT_MAX: usize = 4;
 
 type ProbeResult<T> = Result<T, CallError>;
 type Probe<T> = Box<dyn Fn() -> BoxFuture<'static, ProbeResult<T>> + Send + Sync>;
 type Limit = Box<dyn Fn() -> usize + Send + Sync>;
 
-/// Answers each request with a probe that is sent after the request arrived, which keeps it linearizable.
+/// Answers each request with a probe that is sent after the request arrived, which keeps reads linearizable.
 pub(crate) struct ReadIndexBatcher<T = ResponseHeader> {
     probe: Probe<T>,
     interval: Duration,
@@ -98,12 +104,12 @@ impl<T: Clone + Default + Send + 'static> ReadIndexBatcher<T> {
         })
     }
 
-    /// Cancel-safe: the probe continues for the other requests.
+    /// Returns the result of the next probe. Cancel-safe: the probe continues for the other requests.
     pub(super) async fn read_index(self: &Arc<Self>) -> ProbeResult<T> {
         let (waiter, response) = oneshot::channel();
         let needs_task = {
             let mut state = self.state.lock();
-            // If others are waiting, a running task will pick up this request with theirs.
+            // If other requests are waiting, a running task will pick up this request together with them.
             let needs_task = state.waiting.is_empty() && state.in_flight < (self.in_flight_max)();
             state.waiting.push(waiter);
             state.in_flight += usize::from(needs_task);

@@ -1,4 +1,7 @@
-//! The hub's end of calls.
+//! The hub's end of calls: reads a node's request from a stream, passes it to the home cluster, and writes the response.
+//!
+//! The node is not trusted. This module restricts each call to the rights of the node's certificate, and counts large
+//! requests and unread responses against the node's quotas. `hub/server.rs` calls it for every stream that carries a call.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -45,15 +48,17 @@ type ConvertError = fn(CallError) -> CallError;
 #[derive(Default)]
 pub(crate) struct PeerRights<'a> {
     pub(crate) is_hub: bool,
-    /// The region in its certificate.
+    /// The region in the node's certificate.
     pub(crate) region: &'a str,
-    /// The etcd users that it may act for; `*` is any.
+    /// The etcd users that the node may act for. `*` means any user.
     pub(crate) users: Vec<&'a str>,
 }
 
 impl PeerRights<'_> {
-    /// Returns the call and the conversion of its errors. A call for a user that the peer may not act for becomes
-    /// anonymous.
+    /// Restricts a call to the peer's rights. Returns the call, and a function to apply to its errors.
+    ///
+    /// A call for a user that the peer may not act for becomes anonymous. The returned function then adds an explanation to
+    /// etcd's error.
     fn accept(
         &self,
         mut head: CallHead,
@@ -62,8 +67,11 @@ impl PeerRights<'_> {
         let user = head.certificate_user.take();
         let mut call = head.into_call(message)?;
         call.is_ungated &= self.is_hub;
-        // Only a hub forwards the calls of other regions.
-        if let Some(author) = call.author.as_mut().filter(|_| !self.is_hub) {
+        // The author's region comes from the certificate, unless the peer is a hub. Only a hub forwards the calls of other
+        // regions.
+        if !self.is_hub
+            && let Some(author) = call.author.as_mut()
+        {
             self.region.clone_into(&mut Arc::make_mut(author).region);
         }
         match user {
@@ -77,7 +85,7 @@ impl PeerRights<'_> {
     }
 }
 
-/// Tells the client of a gateway that may not act for its certificate's user how to change that.
+/// Adds the fix to the error that a client gets when its gateway may not act for the user in the client's certificate.
 fn explain_missing_right(error: CallError) -> CallError {
     let fix = format!(
         "add this gateway and that user to hub.certificate_users with `{}`, or use a password",
@@ -100,7 +108,8 @@ pub(crate) async fn serve_call(
             let head: CallHead = recv.message().await?;
             let message = recv.frame().await?.ok_or(StreamError::Ended)?;
             let quotas = recv.quotas();
-            let channel = (head.history != 0).then(|| mpsc::channel(1));
+            let accepts_early_reply = head.history != 0;
+            let channel = accepts_early_reply.then(|| mpsc::channel(1));
             let (sender, early) = channel.unzip();
             let early_reply = sender.map(|sender| EarlyReply {
                 region: rights.region.to_owned(),
@@ -167,7 +176,8 @@ pub(crate) async fn serve_call(
     }
 }
 
-/// Answers one request for floors, with the prefixes that lie in the peer's `scope`.
+/// Answers one request for floors, which are the revisions of the last change of each prefix with local reads. The response
+/// has only the prefixes in the peer's `scope`.
 pub(crate) async fn serve_floors(
     (_, send, recv): AcceptedStream,
     floors: &Arc<ReadIndexBatcher<Floors>>,
@@ -195,7 +205,8 @@ fn frames((body, payload): (ResponseBody, Option<Bytes>)) -> FrameBuffer {
     payload.into_iter().fold(frames, FrameBuffer::frame)
 }
 
-/// Like [`respond`], but first sends the response that arrives from `early`, if one does.
+/// Like [`respond`], but if a response arrives from `early` before its revision is released, sends that response at once.
+/// The call's final result then follows as a confirmation without a payload.
 async fn respond_early(
     mut send: SendStream,
     recv: RecvStream,
@@ -206,7 +217,8 @@ async fn respond_early(
         biased;
         result = &mut call => result,
         Some((reply, revision)) = early.recv() => {
-            // The node normally stops reading before the call ends. That is no cancellation.
+            // Let the call run to its end. The node normally stops reading after the early response, and that must not
+            // cancel the call.
             let (sent, result) = tokio::join!(send.frames(frames(success(reply, revision))), call);
             sent?;
             result.map(|_| (ResponseBody::Success(Success::default()), None))
@@ -310,7 +322,7 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
     match method {
         Method::MaintenanceSnapshot | Method::KvRangeStream => Ok(Some(downloads.reserve_one()?)),
         Method::Watch | Method::LeaseKeepAlive | Method::ElectionObserve => Ok(None),
-        // A peer could send a write as a stream and keep it open, which would block a switchover.
+        // Reject unary methods. A peer could otherwise send a write as a stream and keep it open, which would block a switchover.
         _ => {
             let text = format!("{} is not a streaming method", method.path());
             Err(CallError::new(Code::Unimplemented, text, Outcome::Rejected).into())
@@ -318,13 +330,13 @@ fn admit(method: Method, downloads: &Quota) -> Result<Option<Reservation>, Failu
     }
 }
 
-/// Moves etcd's `messages` into `queue`, even if the peer is not reading. Otherwise they would fill the receive
-/// window of a shared connection to etcd and block the calls of all nodes.
+/// Moves etcd's `messages` into `queue`, even if the peer is not reading. Unread messages would otherwise fill the receive
+/// window of a shared connection to etcd, and block the calls of all nodes.
 async fn read_ahead(mut messages: Responses, queue: mpsc::Sender<QueuedMessage>, backlog: &Quota) {
     while let Some(mut message) = messages.next().await {
         let mut reservation = backlog.reservation();
         let bytes = size_of::<QueuedMessage>() + message.as_ref().map_or(0, Bytes::len);
-        // All streams of the peer share the quota. Exceeding it fails only those that have unread messages.
+        // All streams of the peer share the quota. When the quota is exceeded, only the streams that have unread messages fail.
         if queue.capacity() == queue.max_capacity() {
             reservation.grow_unchecked(bytes);
         } else if let Err(error) = reservation.grow(bytes) {

@@ -1,4 +1,6 @@
-//! Calls between a [`LinkHome`] and a scripted or embedded home, over QUIC on loopback.
+//! Tests calls from a node's [`LinkHome`] through a hub to a scripted or embedded home, over QUIC on loopback.
+//!
+//! The tests check that messages and errors pass unchanged, and that a write is never repeated after a link has failed.
 
 mod fixture;
 mod streams;

@@ -1,10 +1,18 @@
-//! Fills the hub's relay from a single watch on the home.
+//! The pump: the hub's task that watches the home cluster, and fills the relay (the hub's window of compressed log batches).
 //!
-//! The pump starts when the hub becomes the home, and stops when the hub forwards to another one. It keeps running
-//! while the hub is only in doubt, so that a short doubt does not cost the window.
+//! 1. The pump starts when the hub begins to serve as the home.
+//! 2. It checks that etcd still has the replica's last write. If not, the home was restored from a backup, and the replica
+//!    and the window are discarded.
+//! 3. It positions an empty window: after the log inherited from the previous hub if possible, and otherwise at etcd's
+//!    current revision.
+//! 4. It watches etcd, and compresses the commits into batches. Each batch contains what arrived while the previous batch
+//!    was compressed, so an idle hub adds no delay.
+//! 5. When the watch fails, the pump returns to step 2 and resumes at the next revision. It resets the window only if the
+//!    log cannot continue there.
+//! 6. The pump stops when the hub forwards calls to another hub. It keeps running while the hub's authority is merely
+//!    closed, so that a short interruption does not empty the window.
 //!
-//! Each batch contains what arrived while the previous one was compressed, so an idle hub adds no delay. After a
-//! failure the pump resumes at the next revision. It resets the relay only if that revision is gone.
+//! The window must never contain a gap, nor mix the revisions of two histories.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -34,7 +42,7 @@ use crate::{
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Longer than the home's own timeouts of 3 s and 10 s, so that its error is the one reported.
+/// Longer than the etcd client's own timeouts of 3 s and 10 s, so that the client's more specific error is reported.
 const HOME_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Bounds of the interval at which the [`Watchdog`] checks for a stalled watch.
@@ -44,14 +52,14 @@ const MAX_STALL_INTERVAL: Duration = Duration::from_secs(32);
 /// With records of 1 KiB, this many commits take about 4 MiB, the size of one compression group.
 const BATCH_COMMITS_MAX: usize = 4096;
 
-/// The most revisions that the pump reads to continue an inherited log. Writes wait for that, and etcd sends a watch
-/// that is behind only this many every 100 ms.
+/// The most revisions that the pump reads from etcd to continue an inherited log. Writes wait until the pump has caught up,
+/// and etcd sends only this many revisions every 100 ms to a watch that is behind.
 const INHERITED_LAG_MAX: i64 = 1000;
 
-/// How long a hub that forwards keeps its window, in case it serves the same epoch again.
+/// How long the window is kept after the hub has begun to forward calls, in case the hub serves the same epoch again.
 const DRIVER_RESTART_MAX: Duration = Duration::from_secs(1);
 
-/// What a hub tells its pump.
+/// The signals and data that the hub passes to its pump.
 #[derive(Default)]
 pub(super) struct PumpControl {
     /// Signals that the cluster was replaced, or restored from a backup.
@@ -68,7 +76,7 @@ pub(super) struct Pump {
     encoder: Encoder,
     watchdog: Watchdog,
     replica: Arc<ReplicaSlot>,
-    /// Open while the hub leads. Only then is the replica compared with the hub's own cluster, which may
+    /// Shows whether the hub serves as the home. Only then is the replica compared with the hub's own cluster, which may
     /// otherwise be a standby.
     log_access: LogAccess,
 }
@@ -117,7 +125,7 @@ impl Pump {
                 () = wait_for_another_hub(&mut state) => {}
             }
             self.relay.reset();
-            // The old encoder has several megabytes of buffers.
+            // Replace the encoder to free its buffers, which take several megabytes.
             self.encoder = new_encoder(Epoch::ZERO);
         }
     }
@@ -132,7 +140,7 @@ impl Pump {
                 () = control.replaced.notified() => Interruption::Reset("the home was replaced".to_owned()),
                 Err(interruption) = self.pump(&mut backoff) => interruption,
             };
-            // The compression context may include a batch that was never pushed.
+            // Start a new compression group, because the encoder's context may include a batch that was never pushed.
             self.encoder.restart();
             let revision = self.relay.revision();
             match interruption {
@@ -175,8 +183,8 @@ impl Pump {
 
     /// Checks that the home was not restored from a backup while the watch was down.
     ///
-    /// Subscribers are compared with the replica, so an empty relay must not get a position before this has passed.
-    /// That includes the time in which the hub is the home but does not serve its log yet.
+    /// The hub checks each subscriber's history against its replica. So an empty relay must not get a position before the
+    /// replica itself has passed this check. That also applies while the hub is the home but does not serve its log yet.
     async fn check_history(&self) -> Result<(), Interruption> {
         planted!(
             TrustsReplicaUntilServing,
@@ -195,7 +203,8 @@ impl Pump {
         Ok(())
     }
 
-    /// An empty relay continues the inherited log if it can, and otherwise starts at the home's current revision.
+    /// Returns the revision at which the watch starts. An empty relay continues the inherited log if it can, and otherwise
+    /// starts after the home's current revision.
     async fn next_revision(&self) -> Result<Revision, LogError> {
         if let Some(position) = self.relay.at() {
             return Ok(position.revision.next());
@@ -225,7 +234,8 @@ impl Pump {
             Some(write) => self.log.has_lost(write).await?,
             None => false,
         };
-        // The uplink of a process that has started as the home has loaded no snapshot, so it has no cluster id.
+        // An unknown cluster id matches any id. The uplink of a process that has started as the home has loaded no
+        // snapshot, so it has no cluster id.
         if is_lost || !inherited.cluster_id.matches(cluster_id) {
             return Ok(Vec::new());
         }
@@ -254,10 +264,8 @@ impl Pump {
             counters.encoded_events.increment(batch.events().into());
             counters.raw_bytes.increment(bytes);
             counters.encoded_bytes.increment(batch.frame().len() as u64);
-            let _span = self
-                .log_access
-                .admits(0)
-                .then(|| metrics::batch_span(&batch, None));
+            let is_serving = self.log_access.admits(0);
+            let _span = is_serving.then(|| metrics::batch_span(&batch, None));
             match self.relay.push(batch, Some(next.into())) {
                 Ok(_) => commits = rest,
                 // The epoch has just changed. Encode the commits again.
@@ -269,7 +277,10 @@ impl Pump {
     }
 }
 
-/// Waits until another hub has replaced this one. A hub also forwards for a moment when it restarts its driver.
+/// Waits until another hub has replaced this hub.
+///
+/// A hub also forwards calls for a moment when the site restarts its driver, the task that moves the home. So a hub that
+/// quickly returns to the same epoch does not count as replaced.
 async fn wait_for_another_hub(state: &mut watch::Receiver<HubState>) {
     let epoch = state.borrow().authority.epoch();
     loop {
@@ -282,7 +293,7 @@ async fn wait_for_another_hub(state: &mut watch::Receiver<HubState>) {
     }
 }
 
-/// Waits until the hub's authority meets `condition`. It never does once the site has stopped.
+/// Waits until the hub's authority meets `condition`. Never returns if the site has stopped.
 async fn wait_for(state: &mut watch::Receiver<HubState>, condition: impl Fn(&Authority) -> bool) {
     let is_met = |state: &HubState| condition(&state.authority);
     if state.wait_for(is_met).await.is_err() {

@@ -1,4 +1,9 @@
-//! The nodes that are connected to a hub: their assignments, mirror positions and client URLs.
+//! Tracks the nodes that are connected to a hub. `hub/server.rs` updates it from each node's session.
+//!
+//! [`Registry`] stores each node's position and the position of its mirror. It feeds the sessions' events to the state
+//! machine that chooses each region's delegate (the node that relays the log there), and sends the assignments back to the
+//! sessions. It also detects two processes with the same name, and counts the nodes that the hub has declined.
+//! [`GatewayDirectory`] stores the gateways' client URLs.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -19,22 +24,24 @@ use crate::{
 /// How long a mirror's position stays valid without a heartbeat. The link itself times out much later.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A node without a hub repeats its hello more often than this.
+/// A node without a hub repeats its hello more often than this. A declined node that stays silent for longer is no longer counted.
 const HELLO_INTERVAL_MAX: Duration = Duration::from_millis(1500);
 
-/// Limits the nodes that are remembered as turned away.
+/// The limit on the declined nodes that the hub tracks.
 const TURNED_AWAY_MAX: usize = 1024;
 
-/// How many nodes of its region a node is introduced to. One would do, if it were reachable.
+/// How many addresses of its region's other nodes the hub sends to a node. One reachable address would be enough.
 const INTRODUCTIONS: usize = 3;
 
-/// Limits the processes that are remembered for one name.
+/// The limit on the processes that the hub tracks for one node name.
 const INSTANCES_MAX: usize = 64;
 
-/// How long the status reports a refused process. Longer than the pause between its attempts.
+/// How long the status reports a process that was refused for its duplicate name. This is longer than the pause between
+/// that process's attempts.
 const DUPLICATE_REPORT_TIME: Duration = Duration::from_secs(30);
 
-/// A number of nodes. Other sites count first, then the nodes of other regions.
+/// How many nodes can reach a hub. In a comparison, other sites count first, then the nodes of other regions, and then the
+/// nodes of the hub's own region.
 #[derive(
     Clone,
     Copy,
@@ -54,7 +61,7 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Counts nodes, each given with whether it is a hub. `region` is this hub's.
+    /// Counts `nodes`, each of which comes with whether it is a hub. `region` is this hub's region.
     fn of<'a>(region: &str, nodes: impl Iterator<Item = (&'a NodeName, bool)>) -> Self {
         let (local, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
             nodes.partition(|(node, _)| node.region == region);
@@ -70,7 +77,7 @@ impl Reach {
     }
 }
 
-/// A node without a hub that keeps sending hellos to this one.
+/// A node that has no hub, and whose hellos this hub keeps declining.
 struct TurnedAway {
     is_hub: bool,
     first: Instant,
@@ -122,10 +129,11 @@ impl Registry {
         }
     }
 
-    /// Returns whether the sender of `hello` must be refused, because an earlier process with its name still runs.
+    /// Returns whether the sender of `hello` must be refused, because an earlier process with the same name still runs.
     ///
-    /// An unknown process may be a restart, so it replaces the session. If the replaced process then returns, both are
-    /// running, and the earlier one keeps the name. Hubs check their names among themselves.
+    /// An unknown process may be a restart, so it replaces the session. If the replaced process then connects again, both
+    /// processes are running, and the earlier process keeps the name. Hubs are exempt, because they check their names among
+    /// themselves.
     pub(super) fn refuses_duplicate(&mut self, link: &Link, hello: &Hello) -> bool {
         let Some(session) = self.sessions.get_mut(link.peer()) else {
             return false;
@@ -145,7 +153,8 @@ impl Registry {
         is_refused
     }
 
-    /// Adds a session and returns its assignments. The channel closes when a newer session replaces this one.
+    /// Adds a session, and returns a channel with its delegate assignments. The channel closes when a newer session
+    /// replaces this session.
     pub(super) fn join(
         &mut self,
         link: &Link,
@@ -186,7 +195,7 @@ impl Registry {
         let mut others = self
             .sessions
             .iter()
-            .filter(|(other, _)| other.region == node.region && **other != node);
+            .filter(|(name, _)| name.region == node.region && **name != node);
         let has_elected =
             others.any(|(_, session)| session.mirror.is_some_and(|report| report.is_site));
         if link.peer_is_hub() && !has_elected {
@@ -255,7 +264,8 @@ impl Registry {
         self.handle(Event::Tick);
     }
 
-    /// The nodes of the peer's region that follow it in the order of names, and have at least its rights.
+    /// Returns the addresses to send to the peer of `link`: the next few nodes of its region in the order of names that
+    /// have at least the peer's rights.
     pub(super) fn neighbours_of(&self, link: &Link) -> Vec<NeighbourAddress> {
         let node = link.peer();
         let scope = &link.peer_identity().scope;
@@ -265,13 +275,13 @@ impl Registry {
         };
         let later = self.sessions.range(node..);
         later
-            .take_while(|(other, _)| other.region == node.region)
+            .take_while(|(name, _)| name.region == node.region)
             .chain(self.sessions.range(&first..node))
-            .filter(|(other, session)| {
-                *other != node && session.link.peer_identity().scope.includes(scope)
+            .filter(|(name, session)| {
+                *name != node && session.link.peer_identity().scope.includes(scope)
             })
             .take(INTRODUCTIONS)
-            .map(|(other, session)| NeighbourAddress::new(&other.name, &session.address))
+            .map(|(name, session)| NeighbourAddress::new(&name.name, &session.address))
             .collect()
     }
 
@@ -282,7 +292,7 @@ impl Registry {
             .collect()
     }
 
-    /// Notes that this hub has declined a hello.
+    /// Records that this hub has declined a hello. Only nodes that have no other hub are counted.
     pub(super) fn turn_away(&mut self, link: &Link, hello: &Hello) {
         let now = Instant::now();
         let is_hub = link.peer_is_hub();
@@ -340,8 +350,8 @@ impl Registry {
                 name: name.clone(),
                 position: session.position.get(),
                 mirrored: session.mirror.map(|report| report.revision.get()),
-                duplicate: session.duplicate.map(|(_, other)| {
-                    [session.link.remote_address(), other]
+                duplicate: session.duplicate.map(|(_, refused)| {
+                    [session.link.remote_address(), refused]
                         .map(|address| address.ip().to_canonical())
                 }),
             });

@@ -1,4 +1,18 @@
-//! Serves the links of a hub: sessions, calls and status.
+//! Accepts the links of nodes at a hub, and serves their sessions, calls and status requests.
+//!
+//! A session runs on the link's control stream:
+//!
+//! 1. The node sends a hello. The hub closes the link if the name does not match the certificate, or is already in use.
+//! 2. A hub that does not serve as the home replies with a *move notice*, which carries the topology record that names the
+//!    home. Otherwise the hub welcomes the node and adds it to the registry.
+//! 3. During the session, the hub sends heartbeats, the region's delegate assignment, and the addresses of the region's
+//!    other nodes.
+//! 4. When the hub stops serving or shuts down, it sends a move notice. The link stays open, so that the node's open calls
+//!    can finish.
+//!
+//! Calls arrive on other streams of the link, and are restricted to the keys that the node's certificate allows. Only a
+//! peer with a hub certificate may report a standby's position, because writes are acknowledged on the strength of that
+//! position.
 
 use std::{
     sync::{
@@ -176,7 +190,7 @@ impl HubServer {
             StreamKind::Control => {
                 let control = ControlStream::new(&self.local, &link, send, recv);
                 let result = Box::pin(self.serve_control(control, id)).await;
-                // The link may stay open: a node that changes hubs lets its open calls finish.
+                // End the session here, although the link may stay open: a node that changes hubs lets its open calls finish.
                 self.registry.lock().leave(link.peer().clone(), id);
                 result
             }
@@ -218,13 +232,19 @@ impl HubServer {
                     StreamKind::NodeReadIndex => &backend.node_index,
                     _ => &backend.anonymous_index,
                 };
-                let _open = (kind == StreamKind::UnaryCall).then(|| self.open_calls.track());
+                // A shutdown waits for the open unary calls.
+                let _open = if kind == StreamKind::UnaryCall {
+                    Some(self.open_calls.track())
+                } else {
+                    None
+                };
                 serve_call((kind, send, recv), &*home, index, &self.rights_of(&link)).await
             }
         }
     }
 
-    /// Another hub may act for every listed user, because it forwards the calls of all gateways during a move.
+    /// Returns the rights of the peer of `link`. Another hub may act for every listed user, because it forwards the calls
+    /// of all gateways while the home moves.
     fn rights_of<'a>(&'a self, link: &'a Link) -> PeerRights<'a> {
         let peer = link.peer();
         let is_hub = link.peer_is_hub();
@@ -256,8 +276,12 @@ impl HubServer {
             return Ok(());
         };
         let is_duplicate = self.registry.lock().refuses_duplicate(link, &hello);
-        let problem = check_hello(&hello, node).err();
-        if let Some(reason) = problem.or(is_duplicate.then_some(DUPLICATE_NAME)) {
+        let problem = match check_hello(&hello, node) {
+            Err(reason) => Some(reason),
+            Ok(()) if is_duplicate => Some(DUPLICATE_NAME),
+            Ok(()) => None,
+        };
+        if let Some(reason) = problem {
             tracing::warn!(%node, %address, reason, "node rejected");
             link.close(reason);
             return Ok(());
@@ -279,7 +303,7 @@ impl HubServer {
             .as_ref()
             .is_some_and(|record| record.next_home() == region)
         {
-            // Waiting for the promotion is faster than the node's next dial.
+            // This site is about to become the home. Waiting for the promotion is faster than making the node dial again.
             let _ = timeout(PROMOTION_TIMEOUT, self.wait_for(serves)).await;
         }
         let Some(epoch) = self.authority(Authority::epoch) else {
@@ -288,7 +312,8 @@ impl HubServer {
         };
         control.welcome(epoch).await?;
         if hello.protocol != PROTOCOL {
-            // The node reads this hub's version from the welcome. A reset would discard it.
+            // Finish the stream instead of resetting it. The node reads this hub's protocol version from the welcome, and
+            // a reset would discard that message.
             control.send.finish();
             return Ok(());
         }
@@ -304,7 +329,7 @@ impl HubServer {
 
     async fn redirect(&self, mut control: ControlStream<'_>) -> Result<(), StreamError> {
         self.decline_hello(&mut control).await?;
-        // A gateway now disconnects. A hub of the home site keeps the link and repeats its hello, to find out
+        // A gateway disconnects after the notice. A hub of the home site keeps the link and repeats its hello, to find out
         // whether this site has taken over.
         while let Ok(ControlBody::Hello(hello)) = control.recv(LINGER_TIMEOUT).await {
             control.receive_topology(&hello.topology);
@@ -370,9 +395,10 @@ impl HubServer {
                     forwards = true;
                     control.send(ControlBody::Moved(self.move_notice())).await?;
                 }
-                // The node starts a new session in the new epoch.
+                // The hub serves again. End the session, so that the node starts a new session in the new epoch.
                 () = self.wait_for(serves), if !leads => {
-                    // A reset could discard the move notice. Without it, the node would abort its open calls.
+                    // Finish the stream, because a reset could discard the move notice. Without the notice, the node would
+                    // abort its open calls.
                     control.send.finish();
                     return Ok(());
                 }
@@ -400,7 +426,7 @@ impl HubServer {
         self.registry
             .lock()
             .record_heartbeat(link.peer().clone(), id, &beat);
-        // Writes are acknowledged because of this position, so only a hub may report it.
+        // Writes are acknowledged because of a standby's position, so only a hub may report a position.
         if link.peer_is_hub()
             && let (Some(position), Some(site)) = (beat.standby, self.local.host.site())
         {
@@ -452,6 +478,7 @@ impl HubServer {
         last.1.clone()
     }
 
+    /// Sends every node a move notice, and waits up to `limit` until no unary call has been open for a while.
     pub(super) async fn drain(&self, limit: Duration) {
         let links = self.registry.lock().links();
         let rtt = links.into_iter().map(|link| link.rtt()).max();

@@ -1,5 +1,7 @@
-//! Requests between the hubs of one site, and commands for other sites.
-//! A request is a string, and its response a stream of strings.
+//! Carries requests from one hub to another: reports between the hubs of one site (*siblings*), and operator commands.
+//!
+//! A request is a string, and its response is a stream of strings. The `site` crate defines their contents. [`Sibling`] is
+//! the client, and `SiblingServer` passes requests to the site in this process.
 
 use futures_util::{
     StreamExt,
@@ -10,7 +12,8 @@ use tokio::sync::Semaphore;
 
 use crate::{local::LocalNode, serve::REQUEST_TIMEOUT};
 
-/// Enough for each sibling's stream of reports, and for the operator commands that it relays.
+/// The limit on concurrent requests. It is enough for each sibling's stream of reports, and for the operator commands that
+/// siblings relay.
 const REQUESTS_MAX: usize = 64;
 
 /// A link to another hub.
@@ -25,15 +28,18 @@ impl Sibling {
         let link = local.endpoint.connect_hub(address).await.ok()?;
         let mut response = link.query(StreamKind::Instance).await.ok()?;
         let instance = response.message_within(REQUEST_TIMEOUT).await.ok()?;
-        (has_all_rights(&link) && link.peer().region == region).then_some(Self { link, instance })
+        if !has_all_rights(&link) || link.peer().region != region {
+            return None;
+        }
+        Some(Self { link, instance })
     }
 
-    /// The name in its certificate.
+    /// The name in the other hub's certificate.
     pub fn name(&self) -> &NodeName {
         self.link.peer()
     }
 
-    /// The random number that identifies its process.
+    /// The random number that identifies the other hub's process.
     pub fn instance(&self) -> u64 {
         self.instance
     }
@@ -53,7 +59,7 @@ impl Sibling {
     }
 }
 
-/// Siblings relay operator commands, so they need the same rights as this hub.
+/// Whether the peer is a hub that may access all keys. Siblings relay operator commands, so they need the same rights as this hub.
 fn has_all_rights(link: &Link) -> bool {
     link.peer_is_hub() && !link.peer_identity().scope.is_restricted()
 }
@@ -78,8 +84,12 @@ impl SiblingServer {
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> Result<(), StreamError> {
-        let site = local.host.site().filter(|_| has_all_rights(link));
-        // Dropping the stream rejects it.
+        let site = if has_all_rights(link) {
+            local.host.site()
+        } else {
+            None
+        };
+        // Returning drops the stream, which rejects the request.
         let (Some(site), Ok(_slot)) = (site, self.slots.try_acquire()) else {
             return Ok(());
         };

@@ -1,9 +1,14 @@
-//! Serves the home's database file to new standbys.
+//! Serves the home's database file to new standbys, in a way that lets an interrupted download resume.
 //!
-//! etcd cannot resume a snapshot download, so the hub spools it to an unnamed temporary file. Readers can start
-//! at any offset, even while the file is being written. There is at most one file. etcd authorizes every request.
+//! etcd cannot resume a snapshot download, so the hub copies (*spools*) the snapshot into an unnamed temporary file:
 //!
-//! While a download is in progress, the hub also keeps a [`SavedLog`], with which the standby catches up.
+//! 1. The hub checks the request's credentials at etcd. It does so for every request, also when the file already exists.
+//! 2. It reuses the current file, or starts a new snapshot. There is at most one file.
+//! 3. A reader can start at any offset, even while the file is still being written.
+//! 4. The file is deleted an hour after its last read.
+//!
+//! While a download is in progress, the hub also keeps a [`SavedLog`]. The standby catches up from that log, even if etcd
+//! has compacted those revisions in the meantime.
 
 use std::{
     fs::File,
@@ -40,7 +45,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Time for a reader to receive one block, at 10 kB/s.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// etcd appends the SHA-256 of the database.
+/// The size of the SHA-256 hash that etcd appends to the database.
 const HASH_BYTES: u64 = 32;
 
 /// Disk space to leave free, in addition to 10 % for database growth.
@@ -54,13 +59,14 @@ pub(super) struct Spool {
     home: Arc<dyn Home>,
     dir: PathBuf,
     relay: Arc<Relay>,
-    /// See [`LogServer::saved_log`]. The task that writes the log owns it.
+    /// See [`LogServer::saved_log`]. The reference is weak, because the task that writes the log owns the log.
     saved_log: Arc<Mutex<Weak<SavedLog>>>,
     current: tokio::sync::Mutex<Option<Arc<SpoolFile>>>,
     tasks: TaskGroup,
 }
 
-/// A spooled snapshot. Only [`Spool::current`] and readers may hold references: `has_readers` counts them.
+/// A snapshot in a temporary file. Only [`Spool::current`] and readers may hold references, because `has_readers` counts
+/// the references.
 struct SpoolFile {
     id: u64,
     size: u64,
@@ -133,7 +139,7 @@ impl Spool {
         let credentials = convert::decode_metadata(credentials)
             .ok_or_else(|| rejection("malformed credentials"))?;
         self.authorize(&credentials).await?;
-        // Locked while the snapshot starts, so that concurrent requests share it.
+        // Hold the lock while the snapshot starts, so that concurrent requests share one snapshot.
         let mut current = self.current.lock().await;
         if let Some(file) = &*current
             && !file.has_failed()
@@ -141,7 +147,7 @@ impl Spool {
         {
             return Ok(file.clone());
         }
-        // The disk may have room for only one file.
+        // Delete the old file first, because the disk may have room for only one file.
         *current = None;
         Ok(current.insert(self.create(credentials).await?).clone())
     }
@@ -182,7 +188,8 @@ impl Spool {
             )));
         }
         let file = Arc::new(tempfile::tempfile_in(&self.dir).map_err(unusable)?);
-        // The log starts first, so that it has the snapshot's own revision. It leaves half of the free space to others.
+        // Start saving the log before the snapshot, so that the log reaches back to the snapshot's revision. The log may
+        // use half of the remaining free space.
         (self.save_log(needed - SPARE_BYTES, (free - needed) / 2)).map_err(unusable)?;
         let mut parts = home.snapshot_as(credentials).await?;
         let first = parts.next().await?.ok_or_else(CallError::connection_lost)?;
@@ -204,7 +211,7 @@ impl Spool {
         }))
     }
 
-    /// Starts to save the log, unless that has already begun for an earlier download.
+    /// Starts to save the log, unless the log is already being saved for an earlier download.
     fn save_log(&self, database_bytes: u64, bytes_max: u64) -> io::Result<()> {
         let running = self.saved_log.lock().upgrade();
         if let Some(log) = running.filter(|log| log.is_recording()) {

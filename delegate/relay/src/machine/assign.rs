@@ -1,7 +1,16 @@
-//! Chooses one delegate per region, at the hub.
+//! The hub's state machine that chooses one *delegate* per region. It does no I/O.
 //!
-//! A delegate keeps its role unless it fails and a better candidate exists, or a node with a hub certificate
-//! joins. Every change has a new term and is sent to all nodes of the region.
+//! The delegate receives the log from the hub and relays it to the region's other nodes, its *members*. The log then
+//! crosses the WAN only once per region. The [`Assigner`] follows these rules:
+//!
+//! - A region without a delegate gets its best candidate. If the nodes have just come from another hub, the role is briefly
+//!   reserved for their previous delegate, so that their log streams continue.
+//! - A delegate is replaced if it leaves or falls silent, if it lags while another node is ahead, or if its members complain.
+//! - A node with a hub certificate takes the role from a gateway.
+//! - A replaced delegate gets a penalty, during which other candidates are preferred. This keeps the role from flapping.
+//!
+//! Every change has a new term (a sequence number), and is announced to all nodes of the region. A working delegate is
+//! never replaced unless another candidate is alive.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -13,27 +22,28 @@ use super::{
     timing::{HeadHistory, PauseDetector},
 };
 
-/// Four heartbeats.
+/// A node counts as dead after four missed heartbeats.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A delegate lags if it has not reported a revision that the hub had this long ago. A healthy delegate needs a
 /// round trip and a heartbeat (420 ms), and the remaining time allows for bursts.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time to wait for a region's previous delegate. After a hub fails, its nodes arrive within 470 ms of each other.
+/// How long the role is reserved for a region's previous delegate. After a hub fails, its nodes reach the next hub within
+/// 470 ms of each other.
 const RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longer than a member's maximum backoff of 16 s.
+/// How long a complaint counts. This is longer than a member's maximum backoff of 16 s, after which the member complains again.
 const COMPLAINT_TTL: Duration = Duration::from_secs(20);
 
 /// If a region has only one member, it takes two complaints at least this far apart to replace the delegate.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for which a replaced delegate is avoided. Doubles if it is replaced again within [`PENALTY_MAX`].
+/// How long a replaced delegate is avoided. The time doubles if the node is replaced again within [`PENALTY_MAX`].
 const PENALTY_MIN: Duration = Duration::from_secs(5);
 const PENALTY_MAX: Duration = Duration::from_secs(60);
 
-/// Identifies an accepted link. A node that reconnects can briefly have two, and only the newest counts.
+/// Identifies an accepted link. A node that reconnects can briefly have two links, and only the newest link counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LinkId(pub(crate) u64);
 
@@ -49,12 +59,12 @@ pub(crate) enum Event {
         /// The node's current delegate. `None` after a restart.
         current_delegate: Option<NodeName>,
     },
-    /// A node with a hub certificate has joined. It does not accept the log from a gateway, so it
-    /// becomes the delegate; otherwise the log would cross the WAN twice.
+    /// A node with a hub certificate has joined, and becomes the delegate. Such a node does not accept the log from a
+    /// gateway, so with any other delegate the log would cross the WAN twice.
     Preferred {
         node: NodeName,
     },
-    /// A node is shutting down. It does not become the delegate, but stays that until it leaves.
+    /// A node is shutting down. The node is no longer a candidate, but if it is the delegate, it keeps the role until it leaves.
     Stopping {
         node: NodeName,
     },
@@ -244,7 +254,8 @@ impl Region {
         node: NodeEntry,
         current_delegate: Option<NodeName>,
     ) {
-        // A delegate that only reconnects names itself as its current delegate.
+        // A delegate that has restarted loses its role. A delegate that only reconnects can be recognized, because it
+        // names itself as its current delegate.
         let restarted = current_delegate.as_ref() != Some(name);
         if self.delegate() == Some(name) && (restarted || node.relay.is_none()) {
             self.vacate(now);
@@ -297,6 +308,7 @@ impl Region {
         self.announce(term)
     }
 
+    /// Returns the node that should replace `delegate`, or `None` if the delegate keeps its role.
     fn successor(
         &self,
         now: Duration,
@@ -324,7 +336,7 @@ impl Region {
         if lags && let Some(ahead) = self.best_candidate(now, is_ahead) {
             return Some(ahead);
         }
-        // A member that reads from the delegate is never ahead of it, so positions do not reveal a faster node.
+        // A member that reads from the delegate is never ahead of the delegate, so positions do not reveal a faster node.
         // If members complain, try another candidate.
         let has_complaints = self.nodes.values().any(|node| node.has_complaint(now));
         if has_complaints && (lags || self.majority_complains(now, delegate)) {
@@ -343,7 +355,7 @@ impl Region {
         }
     }
 
-    /// Returns the best live candidate. The criteria, in order, are: no penalty, a hub, the highest revision.
+    /// Returns the best live candidate. The criteria, in order, are: it has no penalty, it is a hub, it has the highest revision.
     fn best_candidate(
         &self,
         now: Duration,

@@ -1,14 +1,22 @@
-//! Chooses a node's hub: the first reachable one in the configured order, with the home's hubs first.
+//! A node's state machine that chooses the hub to connect to. It does no I/O.
 //!
-//! There is at most one dial or link per hub. The node leaves its hub only when the link ends or a better hub
-//! has accepted it.
+//! A node has the addresses of all hubs, but only the elected hub of the home region *leads*, which means that it accepts
+//! nodes. The [`HubChooser`] keeps the hubs in order of preference, with the home's hubs first, and works as follows:
+//!
+//! 1. Without a hub, the node dials the home's hubs at once, and the other hubs one after another.
+//! 2. The node uses the first hub that accepts it. Dials to more preferred hubs continue.
+//! 3. When the current hub stops leading, the node dials the others again, but keeps the link until another hub accepts it.
+//! 4. While the node uses a less preferred hub, it periodically tries to return to a preferred hub (*failback*).
+//!
+//! There is never more than one dial or link per hub. The node leaves its hub only when the link ends or a better hub has
+//! accepted the node.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::timeouts::WELCOME_TIMEOUT;
 
-/// A dial starts another handshake after a round trip of 220 ms, plus time for a lost packet. That is faster than
-/// QUIC's retransmission. Earlier handshakes continue, in case the hub is only slow.
+/// How long a dial waits before it starts another handshake: a round trip of 220 ms, plus time for a lost packet. That is
+/// faster than QUIC's retransmission. Earlier handshakes continue, in case the hub is only slow.
 pub(crate) const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(800);
 
 const DIAL_TIMEOUT: Duration = HANDSHAKE_INTERVAL.saturating_mul(4);
@@ -31,11 +39,11 @@ pub(crate) const STABLE_UPTIME: Duration = Duration::from_secs(60);
 
 pub(crate) const FAILBACK_DELAY_MAX: Duration = Duration::from_secs(160);
 
-/// A standby's hub is polled because it may be promoted.
+/// The delay before redialling a standby's hub. Such a hub is polled because it may be promoted.
 pub(crate) const STANDBY_REDIAL_DELAY: Duration = Duration::from_millis(400);
 
-/// Delay before redialling a hub of the home that is not elected. Such a hub holds each hello for a while before
-/// it declines. With a short delay, a hello is almost always waiting there when the hub wins an election.
+/// The delay before redialling a hub of the home that is not elected. Such a hub holds each hello for a while before it
+/// declines the node. With a short delay, a hello is almost always waiting there when the hub wins an election.
 const ELECTION_REDIAL_DELAY: Duration = Duration::from_millis(10);
 
 /// A hub's position in the list of known hubs.
@@ -45,7 +53,7 @@ pub(crate) struct HubIndex(pub(crate) usize);
 /// Input to the [`HubChooser`].
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// A dialled hub has completed the handshake, and now has the hello.
+    /// A dialled hub has completed the handshake. The node now waits for the reply to its hello.
     Reached(HubIndex),
     /// A dialled hub has accepted this node.
     Up(HubIndex),
@@ -55,8 +63,7 @@ pub(crate) enum Event {
     Rejected(HubIndex),
     /// A dialled hub does not lead.
     NotHome(HubIndex),
-    /// The current hub has stopped leading or has lost the home's lease. It stays in use until another hub
-    /// accepts this node.
+    /// The current hub has stopped leading or has lost the home's lease. The hub stays in use until another hub accepts this node.
     Moved(HubIndex),
     /// Reverts [`Event::Moved`]: the current hub has its lease again.
     Recovered(HubIndex),
@@ -88,7 +95,7 @@ pub(crate) struct HubChooser {
     leaders: usize,
     state: State,
     failback_delay: Duration,
-    /// The last delay of each hub that keeps rejecting this node.
+    /// The last backoff delay for each hub that keeps rejecting this node.
     backoffs: BTreeMap<HubIndex, Duration>,
 }
 
@@ -105,7 +112,7 @@ enum State {
         hub: HubIndex,
         since: Duration,
         failback_at: Duration,
-        /// Set by [`Event::Moved`]: any hub that accepts this node replaces this one.
+        /// Set by [`Event::Moved`]: any hub that accepts this node replaces the current hub.
         has_moved: bool,
     },
 }
@@ -200,13 +207,13 @@ impl HubChooser {
         if let Some(former) = former {
             commands.push(Command::Close(former));
         }
-        // Dials to preferred hubs continue and may still win.
+        // Cancel the dials to less preferred hubs. Dials to more preferred hubs continue, and may still win.
         let rank = self.rank(hub);
-        for other in &self.order[rank..] {
-            let dial = &mut self.dials[other.0];
+        for worse in &self.order[rank..] {
+            let dial = &mut self.dials[worse.0];
             if matches!(dial, Dial::Pending { .. }) {
                 *dial = Dial::Idle { until: now };
-                commands.push(Command::Close(*other));
+                commands.push(Command::Close(*worse));
             }
         }
     }
@@ -239,7 +246,8 @@ impl HubChooser {
                 // A hub closes its old sessions when it starts to lead again. Do not treat that as a failure, which
                 // would make it the last hub to be dialled.
                 let leads = has_moved && self.rank(hub) < self.leaders;
-                self.search(now, (!leads).then_some(hub));
+                let failed = if leads { None } else { Some(hub) };
+                self.search(now, failed);
             }
             State::Using { .. } | State::Searching => {
                 if let Some(dial @ Dial::Pending { .. }) = self.dials.get_mut(hub.0) {
@@ -308,7 +316,7 @@ impl HubChooser {
         }
     }
 
-    /// Dials all hubs in turn, the failed one last.
+    /// Starts to dial all hubs in turn. The `failed` hub is dialled last.
     fn search(&mut self, now: Duration, failed: Option<HubIndex>) {
         self.state = State::Searching;
         self.stagger_dials(now, failed);
@@ -318,7 +326,7 @@ impl HubChooser {
         let mut delay = Duration::ZERO;
         let others = self.order.iter().copied().filter(|hub| Some(*hub) != last);
         for hub in others.chain(last) {
-            // Dial all of the home's hubs at once, because only the elected one accepts nodes.
+            // Dial all of the home's hubs at once, because only the elected hub accepts nodes.
             if Some(hub) != last && self.rank(hub) < self.leaders {
                 delay = Duration::ZERO;
             }

@@ -1,28 +1,36 @@
-//! The addresses of a region's nodes, and the choice of those that a node keeps a link to.
+//! Stores the addresses of a region's nodes, and chooses the *neighbours* that this node keeps a link to. It does no I/O.
 //!
-//! A node links to the next reachable node in the order of names, which makes a ring. It also links to
-//! [`SHORTCUTS`] others that a hash selects, which keeps paths short. Nodes with channels form a ring of their own.
+//! The nodes of a region must stay connected without a hub, but a region can have too many nodes for links between all
+//! pairs. So each node links to:
+//!
+//! - the next reachable node in the order of names, which makes a ring and keeps the region connected;
+//! - [`SHORTCUTS`] other nodes that a hash selects, which keeps paths short;
+//! - the next node that also has *channels* (message streams for other components), so that those nodes form their own ring.
+//!
+//! Addresses spread over these links by gossip. Each node versions its own entry, and the highest version wins.
 
 use std::{collections::BTreeMap, ops::Bound};
 
 use meridian_keyspace::fnv1a;
 
-/// Gives all pairs in a region of eight nodes, and paths of about four links in one of a thousand.
+/// The number of links that are chosen by hash. It connects all pairs in a region of eight nodes, and gives paths of about
+/// four links in a region of a thousand.
 const SHORTCUTS: usize = 7;
 
-/// Four times the largest region. Beyond that, the oldest entries are dropped.
+/// The limit on entries, which is four times the largest supported region. Beyond the limit, the oldest entries are dropped.
 const ENTRIES_MAX: usize = 4096;
 
 /// The longest name, and the longest `host:port`.
 const NAME_BYTES_MAX: usize = 63;
 pub(crate) const ADDRESS_BYTES_MAX: usize = 300;
 
-/// So many entries fit into one message (256 KiB).
+/// The most entries that fit into one message (256 KiB).
 const NEWS_MAX: usize = 512;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// A node renews its entry every hour. An entry is dropped once it is this old, or ignored if it is this far ahead.
+/// An entry is dropped once its version is this old, and ignored if its version is this far in the future. A running node
+/// renews its entry every hour.
 const EXPIRY_MS: u64 = 72 * HOUR_MS;
 
 /// Where a node of the region listens.
@@ -31,13 +39,14 @@ pub struct NeighbourAddress {
     /// The node's name in its region.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its `host:port`, or empty if it only dials.
+    /// The node's `host:port`, or empty if the node only dials.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// The highest version wins. It is at least the Unix time in milliseconds at which the node made the entry.
+    /// The entry with the highest version wins. The version is at least the Unix time in milliseconds at which the node
+    /// made the entry.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// Whether the node has taken its channels.
+    /// Whether the node accepts channels, because a component has taken them with `Node::take_neighbour_channels`.
     #[prost(bool, tag = "4")]
     pub has_channels: bool,
 }
@@ -58,11 +67,11 @@ pub(crate) enum Contact {
     Linked,
     /// The node has not been dialled yet, or the first attempt is in progress.
     Untried,
-    /// The last attempt failed, or the node has fewer rights than this one.
+    /// The last attempt failed, or that node has fewer rights than this node.
     Useless,
 }
 
-/// What a node knows of its region. Times are Unix times in milliseconds.
+/// One node's list of the addresses in its region. Times are Unix times in milliseconds.
 pub(crate) struct Directory {
     pub(crate) own: NeighbourAddress,
     /// Each entry with the value of `changes` when it was stored.
@@ -79,7 +88,7 @@ impl Directory {
         }
     }
 
-    /// Renews this node's entry if necessary, and drops expired ones.
+    /// Renews this node's entry if necessary, and drops expired entries.
     pub(crate) fn refresh(&mut self, now: u64, has_channels: bool) {
         let own = &mut self.own;
         if own.has_channels != has_channels || now > own.version + HOUR_MS {
@@ -89,7 +98,8 @@ impl Directory {
             .retain(|_, (entry, _)| entry.version + EXPIRY_MS > now);
     }
 
-    /// Stores an entry if it is news. Overrules a wrong entry about this node.
+    /// Stores an entry if it is newer than the stored entry. If the entry is about this node and is wrong, raises the
+    /// version of this node's own entry above it.
     pub(crate) fn merge(&mut self, now: u64, entry: NeighbourAddress) {
         if entry.version.abs_diff(now) >= EXPIRY_MS
             || entry.name.len() > NAME_BYTES_MAX
@@ -114,7 +124,7 @@ impl Directory {
         }
     }
 
-    /// Stores an address that a hub has reported, with a version that the node's own entry overrules.
+    /// Stores an address that a hub has reported. The entry gets a low version, so that the named node's own entry replaces it.
     pub(crate) fn introduce(&mut self, now: u64, mut entry: NeighbourAddress) {
         entry.version = match self.entries.get(&entry.name) {
             Some((known, _)) if known.address == entry.address => return,
@@ -124,7 +134,7 @@ impl Directory {
         self.merge(now, entry);
     }
 
-    /// Returns entries that have changed since `cursor`, and advances it.
+    /// Returns the entries that have changed since `cursor`, and advances the cursor.
     pub(crate) fn news(&self, cursor: &mut u64) -> Vec<NeighbourAddress> {
         let mut news: Vec<_> = self
             .entries
@@ -137,8 +147,10 @@ impl Directory {
         news.into_iter().map(|(entry, _)| entry.clone()).collect()
     }
 
-    /// The nodes that this one should have a link to, by name. Includes unreachable ones, so that a node which
-    /// restarts is found although it knows nobody.
+    /// Returns the nodes that this node should have a link to, by name.
+    ///
+    /// The result includes unreachable nodes. A restarted node has no addresses, so it is found only because the others
+    /// keep dialling it.
     pub(crate) fn wanted(
         &self,
         contact: impl Fn(&NeighbourAddress) -> Contact,
@@ -181,10 +193,10 @@ impl Directory {
     }
 }
 
-/// The same at both nodes, so that they tend to choose each other.
-fn pair_hash(one: &str, other: &str) -> u64 {
-    let sum = fnv1a(one.as_bytes()).wrapping_add(fnv1a(other.as_bytes()));
-    // The sum alone would order the other nodes alike for every node.
+/// Hashes two names. The result does not depend on their order, so two nodes tend to choose each other.
+fn pair_hash(first: &str, second: &str) -> u64 {
+    let sum = fnv1a(first.as_bytes()).wrapping_add(fnv1a(second.as_bytes()));
+    // Mix the sum, because the sum alone would give every node the same order of the other nodes.
     let product = u128::from(sum) * u128::from(sum ^ 0x9e37_79b9_7f4a_7c15);
     (product >> 64) as u64 ^ product as u64
 }
@@ -208,7 +220,8 @@ mod tests {
 
     #[test]
     fn live_nodes_with_channels_stay_connected_with_few_links() {
-        // Nodes, and every how many is alive and has channels.
+        // Each case has the number of nodes, and two steps: every `alive`-th node is alive, and every `takers`-th node has
+        // channels.
         for (count, alive, takers) in [(8, 1, 1), (1000, 1, 1), (1000, 7, 1), (300, 2, 25)] {
             let index = |entry: &NeighbourAddress| entry.address.parse::<usize>().unwrap();
             let is_member = |n: &usize| n.is_multiple_of(alive) && n.is_multiple_of(takers);
@@ -223,11 +236,11 @@ mod tests {
                     0 => Contact::Linked,
                     _ => Contact::Useless,
                 });
-                for other in wanted.into_values().map(index) {
-                    dialled.insert(other);
-                    if other % alive == 0 {
-                        links[n].insert(other);
-                        links[other].insert(n);
+                for neighbour in wanted.into_values().map(index) {
+                    dialled.insert(neighbour);
+                    if neighbour % alive == 0 {
+                        links[n].insert(neighbour);
+                        links[neighbour].insert(n);
                     }
                 }
                 let name = directory.own.name.clone();
@@ -247,14 +260,14 @@ mod tests {
 
     #[test]
     fn node_overrules_its_former_address_after_its_clock_went_back() {
-        let mut other = Directory::new("other", "1");
-        other.merge(NOW, entry(0, true));
+        let mut peer = Directory::new("other", "1");
+        peer.merge(NOW, entry(0, true));
         let mut restarted = Directory::new("gw-0", "new");
         restarted.refresh(NOW - HOUR_MS, true);
-        restarted.merge(NOW - HOUR_MS, other.news(&mut 0).remove(0));
-        other.merge(NOW, restarted.own.clone());
-        assert_eq!(other.news(&mut 0), [restarted.own]);
-        other.refresh(NOW + EXPIRY_MS + 1, false);
-        assert_eq!(other.news(&mut 0), []);
+        restarted.merge(NOW - HOUR_MS, peer.news(&mut 0).remove(0));
+        peer.merge(NOW, restarted.own.clone());
+        assert_eq!(peer.news(&mut 0), [restarted.own]);
+        peer.refresh(NOW + EXPIRY_MS + 1, false);
+        assert_eq!(peer.news(&mut 0), []);
     }
 }

@@ -1,7 +1,17 @@
-//! Chooses where a node subscribes to the log: at its hub or at the assigned delegate.
+//! A node's state machine that chooses where to read the log: at its hub, or at its region's delegate. It does no I/O.
 //!
-//! A delegate subscribes only at the hub, so subscriptions cannot form a cycle. A working stream is kept until
-//! its replacement is open. A member bypasses a failed delegate and retries it with backoff.
+//! The hub assigns one *delegate* per region, which relays the log to the other nodes there, its *members*. The
+//! [`SourceChooser`] turns that assignment and the peers' heartbeats into commands:
+//!
+//! 1. The delegate subscribes at the hub. So does every node while no delegate is assigned.
+//! 2. A member connects to the delegate, and subscribes there.
+//! 3. If the delegate is unreachable, silent or stalled, the member *bypasses* it: the member subscribes at the hub,
+//!    complains to the hub, and retries the delegate with backoff.
+//! 4. If the hub is silent or its subscriptions keep failing, the node drops that hub.
+//! 5. A node without a hub accepts assignments from the other nodes of its region (*gossip*).
+//!
+//! Subscriptions must never form a cycle, which is why a delegate subscribes only at the hub. A working stream is kept
+//! until its replacement is open, so that a change of source does not pause the log.
 
 use std::time::Duration;
 
@@ -17,10 +27,11 @@ use crate::timeouts::SUBSCRIBE_TIMEOUT;
 /// Maximum time without contact or without a stream before a delegate is bypassed: three heartbeats.
 const DELEGATE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Time to wait for a first assignment. The hub may hold it back for 500 ms.
+/// How long a node waits for its first assignment before it subscribes at the hub. The hub may delay the assignment for 500 ms.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Four heartbeats. Three would be too few: at 5 % packet loss, three in a row are lost about twice an hour.
+/// A hub is dropped after four missed heartbeats. Three would be too few: at 5 % packet loss, three in a row are lost about
+/// twice an hour.
 const HUB_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A node lags if it lacks a revision that the hub announced this long ago. Allows for two retransmissions.
@@ -32,8 +43,8 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(600);
 /// The stall timeout for a hub. On a lossy WAN, a snapshot can wait seconds for a missing packet.
 const HUB_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// That timeout doubles with each stall until the log advances, because etcd may need longer to start sending
-/// old history.
+/// The limit for the hub's stall timeout. That timeout doubles with each stall until the log advances, because etcd may
+/// need longer to start sending old history.
 const HUB_STALL_TIMEOUT_MAX: Duration = Duration::from_secs(160);
 
 /// Interval between complaints about a slow delegate.
@@ -82,7 +93,7 @@ pub(crate) enum Event {
     /// A hub session has started. A change of hubs is reported as `HubDown`, then `HubUp`.
     HubUp,
     HubDown,
-    /// The hub has completed a handshake on another path, and the link now uses that.
+    /// The hub has completed a handshake on another network path, and the link now uses that path.
     HubMigrated,
     /// An assignment from the hub.
     Assigned(Assignment),
@@ -120,7 +131,8 @@ pub(crate) enum Command {
     ConnectDelegate(NodeName, String),
     /// Close all links to delegates.
     DropDelegate,
-    /// Subscribe here, replacing any pending attempt. The current stream continues until this one is accepted.
+    /// Subscribe at this source, replacing any pending attempt. The current stream continues until the new subscription is
+    /// accepted.
     Subscribe(Source),
     /// Report to the hub that the delegate does not deliver the log.
     Complain { term: Term },
@@ -144,7 +156,7 @@ pub(crate) struct SourceChooser {
     position: Revision,
     head: HeadHistory,
     assignment: Option<Assignment>,
-    /// A newer assignment from a peer, which applies only if the hub sends no further heartbeat.
+    /// A newer assignment from another node. It is applied only if the hub fails before it sends another heartbeat.
     gossip: Option<Assignment>,
     next_complaint: Duration,
     commands: Vec<Command>,
@@ -167,7 +179,7 @@ struct HubState {
 struct DelegateState {
     name: NodeName,
     link: LinkState,
-    /// When this node started to wait for a stream from it.
+    /// When this node started to wait for a stream from the delegate.
     waiting_since: Duration,
     last_contact: Duration,
     retry_at: Duration,
@@ -240,7 +252,8 @@ impl SourceChooser {
                 });
             }
             Event::HubDown => self.on_hub_down(now),
-            // Finding the path has used up most of the timeout. A second time would hide a hub that only shakes hands.
+            // Restart the hub's timeout, because finding the new path has used up most of it. Do that only once between
+            // two contacts: otherwise a hub that completes handshakes but sends nothing would never time out.
             Event::HubMigrated => {
                 if let Some(hub) = self.hub.as_mut().filter(|hub| !hub.has_migrated) {
                     hub.last_contact = now;
@@ -264,8 +277,8 @@ impl SourceChooser {
             Event::HubHeartbeat { head } => {
                 self.note_contact(now, &Source::Hub);
                 self.head.record(now, head);
-                // A hub that still responds sends its own assignments. This one may be from a former hub, and its
-                // higher term would outrank the gossip that matters when this hub fails.
+                // Discard the gossip, because a hub that still responds sends its own assignments. The gossip may be from
+                // a former hub, and its higher term would outrank the gossip that matters when the current hub fails.
                 self.gossip = None;
             }
             Event::DelegateHeartbeat {
@@ -310,7 +323,8 @@ impl SourceChooser {
     /// The term in which this node is the delegate. If `None`, the driver must end its members' subscriptions.
     pub(crate) fn delegate_term(&self) -> Option<Term> {
         let assignment = self.assignment()?;
-        (assignment.delegate_name() == Some(&self.me)).then_some(assignment.term)
+        let is_delegate = assignment.delegate_name() == Some(&self.me);
+        is_delegate.then_some(assignment.term)
     }
 
     fn term(&self) -> Option<Term> {
@@ -318,12 +332,16 @@ impl SourceChooser {
     }
 
     fn hub_for(&mut self, source: &Source) -> Option<&mut HubState> {
-        self.hub.as_mut().filter(|_| *source == Source::Hub)
+        match source {
+            Source::Hub => self.hub.as_mut(),
+            Source::None | Source::Delegate(_) => None,
+        }
     }
 
     fn delegate_for(&mut self, source: &Source) -> Option<&mut DelegateState> {
         let delegate = self.delegate.as_mut()?;
-        matches!(source, Source::Delegate(name) if *name == delegate.name).then_some(delegate)
+        let is_source = matches!(source, Source::Delegate(name) if *name == delegate.name);
+        is_source.then_some(delegate)
     }
 
     fn on_assigned(&mut self, now: Duration, assignment: Assignment) {
@@ -393,7 +411,7 @@ impl SourceChooser {
         if let Some(assignment) = self.gossip.take() {
             self.on_gossip(now, assignment);
         }
-        // The delegate is the only source left.
+        // End any bypass at once, because the delegate is the only source left.
         if let Some(delegate) = &mut self.delegate
             && let LinkState::Bypassed { until, .. } = &mut delegate.link
         {
@@ -462,7 +480,7 @@ impl SourceChooser {
         };
         let is_receiving = received > delegate.received && position == delegate.position;
         (delegate.position, delegate.received) = (position, received);
-        // The delegate is still receiving the revision that this node needs next.
+        // The delegate is still receiving the revision that this node needs next, so the wait does not count as a stall.
         if is_caught_up && is_receiving {
             delegate.waiting_since = now;
             self.stream.last_progress = now;
@@ -648,7 +666,7 @@ impl SourceChooser {
         }
     }
 
-    /// Returns `None` if nothing should change now.
+    /// Returns the source that the node should read from, or `None` if nothing should change now.
     fn desired_source(&self, now: Duration) -> Option<Source> {
         let hub = self.hub.as_ref().filter(|hub| now >= hub.retry_at);
         let use_hub = match &self.delegate {
@@ -661,7 +679,11 @@ impl SourceChooser {
                     || now >= self.stream.missing_since? + DELEGATE_TIMEOUT
             }
         };
-        (use_hub && hub.is_some()).then_some(Source::Hub)
+        if use_hub && hub.is_some() {
+            Some(Source::Hub)
+        } else {
+            None
+        }
     }
 }
 
@@ -674,7 +696,7 @@ impl StreamState {
         self.pending.take_if(|(pending, _)| pending == source);
     }
 
-    /// Ends the stream from `source` and any attempt to open one.
+    /// Ends the stream from `source`, and any attempt to open such a stream.
     fn end(&mut self, now: Duration, source: &Source) {
         self.clear_pending(source);
         if self.source == *source {

@@ -1,4 +1,7 @@
-//! Detects lag and process pauses.
+//! Two measurements that the state machines in `assign.rs` and `source.rs` share.
+//!
+//! [`HeadHistory`] shows whether a node lags: a node lags if it lacks a revision that the hub already had a fixed time ago.
+//! [`PauseDetector`] shows whether this process was suspended, so that its own pause is not mistaken for a peer's failure.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -6,7 +9,7 @@ use meridian_keyspace::Revision;
 
 use super::TICK;
 
-/// Tracks what the head revision was a fixed time ago. Keeps at most one sample per tick.
+/// Tracks what the head (the hub's last revision) was a fixed time ago. Keeps at most one sample per tick.
 #[derive(Debug)]
 pub(super) struct HeadHistory {
     delay: Duration,
@@ -87,6 +90,9 @@ impl PauseDetector {
     pub(super) fn observe(&mut self, now: Duration) -> Option<Duration> {
         let last = self.last.replace(now)?;
         let elapsed = now.saturating_sub(last);
-        (elapsed >= PAUSE_THRESHOLD).then(|| elapsed.saturating_sub(TICK))
+        if elapsed < PAUSE_THRESHOLD {
+            return None;
+        }
+        Some(elapsed.saturating_sub(TICK))
     }
 }

@@ -1,4 +1,15 @@
-//! Feeds a node's events to the state machines and executes their commands.
+//! The node's event loop: feeds events to the two state machines that choose a hub and a log source, and executes their commands.
+//!
+//! 1. The driver spawns a task for each session with a hub, for the session with the region's delegate, and for each log
+//!    subscription.
+//! 2. Those tasks report events. The driver also watches the topology record, which names the home, and ticks every 50 ms.
+//! 3. It passes each event to the `HubChooser` or the `SourceChooser`, and starts or cancels tasks as they command.
+//! 4. It publishes the current links and the delegate assignment in `NodeState`, where calls and subscribers read them.
+//!
+//! Each task has an id, so that a late event from a cancelled task is ignored. The node must stop reading the log from a
+//! hub as soon as that hub no longer leads, or the topology record names another home.
+//!
+//! In a hub's process, the node is that hub's *uplink*: it follows the home while its own hub does not lead.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +46,7 @@ use crate::{
     wire::SubscribeRequest,
 };
 
-/// Limits the hubs that one topology record can add. A region has one or two.
+/// The limit on the hub addresses that are taken from one topology record for one site.
 const LEADERS_MAX: usize = 8;
 
 /// How long a replaced session stays open, so that this node can send the peer a last message. The previous
@@ -43,7 +54,8 @@ const LEADERS_MAX: usize = 8;
 /// has lost the home's lease.
 const LINGER_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a node does not dial a delegate whose certificate has too few rights. The certificate may be replaced.
+/// How long a node does not dial a delegate whose certificate has too few rights. The node tries again later, because the
+/// certificate may be replaced.
 const UNTRUSTED_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct Driver {
@@ -64,7 +76,7 @@ pub(super) struct Driver {
     /// A delegate that this node may not follow, and when to dial it again.
     untrusted: Option<(NodeName, Instant)>,
     stream: Option<Subscription>,
-    /// The subscription that replaces `stream` once it is accepted.
+    /// The subscription that will replace `stream` once the source has accepted it.
     attempt: Option<Subscription>,
     /// The bytes received and the revision at the last tick.
     progress: (u64, Revision),
@@ -107,7 +119,7 @@ struct Subscription {
     link: Link,
 }
 
-/// What the uplink needs to know about the hub in its process.
+/// The parts of the own hub's state that the uplink reacts to.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct OwnHubRole {
     is_elected: bool,
@@ -223,8 +235,10 @@ impl Driver {
         link.is_some_and(|link| link.via().is_none())
     }
 
-    /// The source chooser monitors a hub only while it leads. A former one may restart and lead again, and its address
-    /// is not dialled while the old session lasts.
+    /// Leaves a current hub that no longer leads and has fallen silent.
+    ///
+    /// The source chooser monitors a hub only while the hub leads. A former hub may restart and lead again, but its address
+    /// is not dialled while the old session lasts. So that session needs this separate timeout.
     fn leave_silent_former_hub(&mut self) {
         if let Some(index) = self.current_hub
             && let Some(session) = self.sessions.get(&index)
@@ -248,14 +262,18 @@ impl Driver {
         }
     }
 
-    /// The uplink's log ends where this process's hub begins to serve. Continuing there after the next move would
-    /// fetch everything that the site has written since. An empty log continues where the replica and the mirror are.
+    /// Empties the uplink's log when the hub in this process begins to serve.
+    ///
+    /// The uplink receives nothing while its own hub serves. If it kept its position, then after the next move of the home
+    /// it would fetch everything that this site has written since. An empty log instead continues where the replica and the
+    /// mirror are.
     fn drop_outdated_log(&mut self) {
         planted!(FetchesOwnWritesAgain, return);
         let streams = [self.stream.take(), self.attempt.take()];
         let sources = streams.map(|stream| Some(stream?.source));
         self.node.local.relay().reset();
-        // After that move the mirror reads the hand-over from the source. If that fails, it has to compare the keys.
+        // Clear the old link. After the next move, the mirror reads the hand-over revision from this source. If that read
+        // fails, the mirror has to compare the keys instead.
         self.node.source.send_replace(None);
         for source in sources.into_iter().flatten() {
             self.step_source(source::Event::StreamDown(source));
@@ -321,8 +339,12 @@ impl Driver {
         let is_usable = session.phase == SessionPhase::Moved { forwards: true }
             && session.epoch >= self.node.local.host.newest_epoch()
             && self.node.links.own_hub.is_none();
-        self.node
-            .set_hub_link(session.link.clone().filter(|_| is_usable));
+        let link = if is_usable {
+            session.link.clone()
+        } else {
+            None
+        };
+        self.node.set_hub_link(link);
         self.end_hub_streams();
         self.step_hubs(hubs::Event::Moved(index));
     }
@@ -350,7 +372,8 @@ impl Driver {
             HubEvent::Assigned(_) | HubEvent::Heartbeat { .. } if !leads => {}
             HubEvent::Assigned(assignment) => self.step_source(source::Event::Assigned(assignment)),
             HubEvent::Heartbeat { head, lacks_lease } => {
-                // A hub that is cut off from the other sites cannot announce a failover, so look for a new home.
+                // Look for a new home as soon as the hub lacks its lease. A hub that is cut off from the other sites
+                // cannot announce a failover.
                 match (
                     std::mem::replace(&mut session.lacks_lease, lacks_lease),
                     lacks_lease,
@@ -556,8 +579,8 @@ impl Driver {
         self.step_source(source::Event::HubUp);
     }
 
-    /// Leaves a failed hub and closes the link, so that open calls fail at once. If the hub has only stopped
-    /// leading, the link stays open until they complete.
+    /// Leaves a failed hub and closes the link, so that open calls fail at once. If the hub has only stopped leading, the
+    /// link stays open until the open calls complete.
     fn abandon_hub(&mut self, index: HubIndex) {
         let has_moved = matches!(self.phase(index), Some(SessionPhase::Moved { .. }));
         if !has_moved && let Some(link) = self.link(index) {
@@ -618,7 +641,7 @@ impl Driver {
     fn drop_delegate(&mut self) {
         self.delegate = None;
         self.end_streams(|source| matches!(source, Source::Delegate(_)));
-        // Pending read index requests then fall back to the hub at once.
+        // Close the link, so that pending read index requests fall back to the hub at once.
         if let Some(link) = self.node.links.delegate.lock().take() {
             link.close("this node has another log source");
         }
@@ -661,7 +684,7 @@ impl Driver {
     }
 }
 
-/// Waits until the hub in this process, if there is one, has another role than `known`.
+/// Waits until the role of the hub in this process differs from `known`. Returns `None` if the process has no hub.
 async fn role_changed(
     hub: &mut Option<watch::Receiver<HubState>>,
     known: OwnHubRole,

@@ -1,4 +1,7 @@
-//! Copies parts of a neighbour's history, for watches that resume on a node which has just started.
+//! Copies recent changes of a key range from a neighbour (another node of the region), and serves such requests.
+//!
+//! A node that has just started has no history before its snapshot. When a client's watch resumes there from an earlier
+//! revision, the node asks its neighbours for the missing changes before it asks the home.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -14,7 +17,7 @@ use crate::{
     wire::{HistoryHead, HistoryRequest},
 };
 
-/// For all neighbours together. The home has the same history.
+/// The timeout for all neighbours together. It can be short, because the caller can get the same history from the home.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A response ends after this many revisions or bytes. Copying their handles holds the replica's lock for 100 µs.
@@ -29,7 +32,8 @@ pub(super) async fn fetch(
     epoch: Epoch,
 ) -> Option<NearbyHistory> {
     let relay = node.local.relay();
-    // After the home was restored, a neighbour may still have the history that this node has discarded.
+    // Ask no neighbour once this node has discarded its log. After the home was restored, a neighbour may still have the
+    // discarded history.
     if relay.discards() > 0 {
         return None;
     }
@@ -60,13 +64,17 @@ async fn ask(link: &Link, request: &HistoryRequest) -> Option<NearbyHistory> {
     let is_valid = request.first <= first
         && (first..=request.last).contains(&last.get())
         && changes.iter().all(|change| change.revision.get() >= first);
-    is_valid.then(|| NearbyHistory {
+    if !is_valid {
+        return None;
+    }
+    Some(NearbyHistory {
         revisions: Revision::new(first)..=last,
         changes,
     })
 }
 
-/// Responds to a neighbour's request. Dropping the stream rejects it.
+/// Responds to a neighbour's request. If the request is not allowed or cannot be served, the stream is dropped, which
+/// rejects the request.
 pub(super) async fn serve(
     node: &NodeState,
     link: &Link,
@@ -78,7 +86,7 @@ pub(super) async fn serve(
     let is_allowed = link.peer().region == node.local.me.region
         && link.peer_identity().scope.covers(range.span())
         && node.local.endpoint.identity().scope.covers(range.span());
-    if let Some(history) = is_allowed.then(|| read(node, &range, &request)).flatten() {
+    if is_allowed && let Some(history) = read(node, &range, &request) {
         let (first, last) = history.revisions.into_inner();
         let head = FrameBuffer::new().message(&HistoryHead { first: first.get() });
         send.frames(head.frame(encode_changes(&history.changes, last)))
@@ -103,7 +111,7 @@ fn read(node: &NodeState, range: &KeyRange, request: &HistoryRequest) -> Option<
         let from = Revision::new(request.first).max(keyspace.compacted().next());
         let wanted = keyspace
             .changes(from)
-            .take_while(|it| it.revision.get() <= request.last);
+            .take_while(|change| change.revision.get() <= request.last);
         wanted.take(REVISIONS_MAX).cloned().collect::<Vec<_>>()
     });
     let first = all.first()?.revision;
@@ -114,14 +122,16 @@ fn read(node: &NodeState, range: &KeyRange, request: &HistoryRequest) -> Option<
         let events = change
             .events
             .iter()
-            .filter(|it| range.contains(it.record.key()));
+            .filter(|event| range.contains(event.record.key()));
         let visible = Change {
             revision: change.revision,
             events: events.cloned().collect(),
         };
         last = change.revision;
         bytes += change.bytes();
-        changes.extend((!visible.events.is_empty()).then_some(visible));
+        if !visible.events.is_empty() {
+            changes.push(visible);
+        }
         if bytes >= BYTES_MAX {
             break;
         }

@@ -1,4 +1,7 @@
-//! Measures the RTT to other regions, on links that carry nothing else.
+//! Measures the round-trip time (RTT) from this node to nodes of other regions.
+//!
+//! Each target has its own link, which carries nothing but an empty datagram per second. The result is QUIC's smoothed RTT
+//! for that link.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,7 +20,7 @@ const TARGETS_MAX: usize = 64;
 /// QUIC's smoothed RTT follows a change within about ten pings.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longer than a link's idle timeout of 10 s.
+/// How long a measurement stays valid. This is longer than a link's idle timeout of 10 s.
 const SAMPLE_TTL: Duration = Duration::from_secs(15);
 
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
@@ -65,7 +68,8 @@ impl RttMonitor {
         let targets = self.targets.lock();
         let recent = targets.iter().filter_map(|((node, _), (sample, _))| {
             let (time, rtt) = (*sample.lock())?;
-            (time.elapsed() < SAMPLE_TTL).then(|| (node.clone(), rtt))
+            let is_recent = time.elapsed() < SAMPLE_TTL;
+            is_recent.then(|| (node.clone(), rtt))
         });
         recent.collect()
     }
@@ -81,8 +85,8 @@ async fn ping(local: Arc<LocalNode>, (node, address): RttTarget, sample: Sample)
                 if timeout(PING_INTERVAL, link.closed()).await.is_ok() {
                     break;
                 }
-                // Reset only after the link has stayed open: a peer that rejects our certificate closes it
-                // just after the handshake.
+                // Reset the backoff only after the link has stayed open. A peer that rejects this node's certificate
+                // closes the link just after the handshake.
                 backoff.reset();
             },
             Err(error) => tracing::debug!(%node, address, %error, "RTT measurement failed"),

@@ -1,6 +1,14 @@
-//! A node's sessions with hubs, with its delegate and with its members.
+//! Runs a node's sessions: with hubs, with its region's delegate, and with its own members while it is the delegate.
 //!
-//! They report events to the driver, which makes all decisions.
+//! The delegate is the node that relays the log to the region's other nodes, its members. A session has these steps:
+//!
+//! 1. The node dials the peer, opens a control stream, and sends a hello.
+//! 2. The peer replies with a welcome. A hub that does not lead replies with a move notice instead, which declines the node.
+//! 3. Both ends exchange heartbeats, delegate assignments and topology records until the link fails.
+//!
+//! A session reports its events to the driver (`driver.rs`), which decides which hub and log source to use. A node never
+//! joins a hub whose epoch is older than the newest epoch that the node has seen, nor a delegate with fewer rights than its
+//! own.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
@@ -31,11 +39,12 @@ use crate::{
     },
 };
 
-/// The minimum time between extra heartbeats for mirror progress, except in synchronous mode. Limits them to
-/// about 6 KB/s.
+/// The minimum time between the extra heartbeats that report a mirror's progress, which limits them to about 6 KB/s.
+/// Synchronous mode has no such limit, because writes wait for these reports.
 const MIRROR_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A path that carries only the hub's packets is replaced after so many heartbeats (1 s).
+/// The link looks for a new path if this many heartbeats from the hub (1 s) acknowledge no new heartbeat of this node. The
+/// path then works in only one direction.
 const UNACKNOWLEDGED_MAX: u32 = 5;
 
 /// Connects to a hub and runs the session until it fails.
@@ -72,7 +81,7 @@ pub(super) async fn connect_to_hub(
     Err(error)
 }
 
-/// Starts a handshake every [`HANDSHAKE_INTERVAL`], and returns the result of the first that ends.
+/// Starts a handshake every [`HANDSHAKE_INTERVAL`], and returns the result of the first handshake that ends.
 async fn hedge<F: Future>(handshake: impl Fn() -> F) -> F::Output {
     let mut handshakes = FuturesUnordered::new();
     loop {
@@ -94,8 +103,8 @@ async fn join_hub(
     let welcome = match exchange_hello(node, &mut control).await? {
         Ok(welcome) => welcome,
         Err(_) => {
-            // The uplink of the home's hub keeps polling the standbys' hubs. After a partition, that is how it
-            // detects that another site has taken over.
+            // The hub has declined this node. If this process runs the home's elected hub, keep polling, because the peer
+            // may be a standby's hub. After a partition, that is how the home detects that another site has taken over.
             if is_home(node) {
                 report(HubEvent::Inactive).await;
             }
@@ -131,7 +140,8 @@ async fn run_hub_session(
     let mut next_mirror_report = None;
     let mut advertised = false;
     let mut gateways = None;
-    // Counts at most one heartbeat per tick, because they arrive in a burst after either process has stalled.
+    // Count the hub's heartbeats that acknowledge nothing new. Count at most one per tick, because heartbeats arrive in a
+    // burst after either process has stalled.
     let mut acknowledged = 0;
     let mut unacknowledged = 0;
     let mut has_ticked = false;
@@ -180,7 +190,11 @@ async fn run_hub_session(
             // Reports the mirror's progress, but not before `next_mirror_report` if that is set.
             Ok(()) = OptionFuture::from(next_mirror_report.map(sleep_until)).then(|_| mirror_advanced.changed()) => {
                 let is_synchronous = node.local.relay().released().is_some();
-                next_mirror_report = (!is_synchronous).then(|| Instant::now() + MIRROR_REPORT_INTERVAL);
+                next_mirror_report = if is_synchronous {
+                    None
+                } else {
+                    Some(Instant::now() + MIRROR_REPORT_INTERVAL)
+                };
                 control.send_heartbeat(node.term(), true);
             }
             Ok(()) = complaints.changed() => {
@@ -192,7 +206,7 @@ async fn run_hub_session(
     }
 }
 
-/// Removes a hub from the connected ones when its session ends.
+/// Removes a hub from the set of connected hubs when its session ends.
 struct ConnectedHub<'a>(&'a watch::Sender<BTreeSet<NodeName>>, &'a NodeName);
 
 impl Drop for ConnectedHub<'_> {
@@ -274,8 +288,8 @@ async fn open_control<'a>(
     Ok(ControlStream::new(&node.local, link, send, recv))
 }
 
-/// Sends a hello, and stores the topology record that the reply contains. A hub that does not lead replies with a
-/// notice.
+/// Sends a hello, and stores the topology record that the reply contains. The inner error is the notice of a hub that does
+/// not lead.
 async fn exchange_hello(
     node: &NodeState,
     control: &mut ControlStream<'_>,

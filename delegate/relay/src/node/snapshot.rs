@@ -1,7 +1,15 @@
-//! Receives a snapshot. An interrupted transfer resumes after the last key, at any node that has the revision.
+//! Downloads a snapshot of all keys at one revision, from which a node builds its replica.
 //!
-//! The home may compact the revisions after the snapshot before the transfer ends. The relay's window therefore grows
-//! with the snapshot, and keeps those revisions if they arrive more slowly than the snapshot does.
+//! 1. The node asks its log source, which is the hub or the region's delegate. If that is slow or fails, a node without a
+//!    replica asks the other nodes of its region instead.
+//! 2. The reply names the revision. The node positions its relay (its buffer of the log) there, so that later revisions
+//!    arrive while the snapshot loads.
+//! 3. The keys arrive in order. An interrupted transfer resumes after the last key, at any source that has the revision.
+//!
+//! A resumed transfer must never mix two states, so it must have the same cluster, epoch and revision as the first transfer.
+//!
+//! The home may compact the revisions after the snapshot before the transfer ends. The relay's window therefore grows with
+//! the snapshot. It keeps all of those revisions, provided that they arrive more slowly than the snapshot does.
 
 use std::{
     pin::pin,
@@ -37,11 +45,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// How long a node that starts waits for its hub or delegate before it asks its neighbours.
 const NEIGHBOUR_DELAY: Duration = Duration::from_millis(1500);
 
-/// The window grows by this many bytes for each byte of the snapshot. The second half is for the revisions that arrive
-/// while the replica is built and catches up.
+/// The window grows by this many bytes for each byte of the snapshot. One half is for the revisions that arrive during the
+/// transfer. The other half is for those that arrive while the replica is built and catches up.
 const RESERVE_FACTOR: usize = 2;
 
-/// The window keeps its size for this time plus the duration of the transfer.
+/// After the transfer, the window keeps its extra size for this time plus the duration of the transfer.
 const RESERVE_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Starts a snapshot, and positions the relay to receive the revisions after it.
@@ -103,7 +111,8 @@ impl Transfer {
                 Ok(Err(error)) => Some(error),
                 Err(_) => None,
             };
-            // After the home was restored, a neighbour may still have the history that this node has discarded.
+            // Ask no neighbour once this node has discarded its log. After the home was restored, a neighbour may still
+            // have the discarded history.
             if node.local.host.replica().is_none() && node.local.relay().discards() == 0 {
                 for link in node.neighbours.with_replica() {
                     if let Ok(transfer) = Self::open(node, &link, None, true).await {
@@ -126,7 +135,7 @@ impl Transfer {
     ) -> Result<Self, LogError> {
         let relay = node.local.relay();
         let request = SnapshotRequest {
-            // A new snapshot may come from any cluster.
+            // A new snapshot may come from any cluster, which zero expresses. A resumed snapshot must come from the same cluster.
             cluster_id: resume.as_ref().map_or(0, |_| relay.cluster_id().0),
             resume,
             term: 0,
@@ -188,7 +197,8 @@ struct Download {
 impl Download {
     async fn next(&mut self) -> Result<Option<Vec<Record>>, LogError> {
         let error = match self.read().await {
-            // A neighbour is near, and there may be no log source to resume at. Starting over is faster.
+            // A transfer from a neighbour is not resumed. There may be no log source to resume at, and a neighbour is near
+            // enough that starting over is faster.
             Err(error) if !self.transfer.from_neighbour => error,
             page => return page,
         };
@@ -251,7 +261,8 @@ impl Download {
         self.read().await
     }
 
-    /// Whether the current transfer continues the first. In another epoch, a revision may have different keys.
+    /// Whether the current transfer continues the first transfer. The epoch must match too, because in another epoch the
+    /// same revision may have different keys.
     fn is_same_snapshot(&self) -> bool {
         let first = &self.head;
         let current = &self.transfer.head;

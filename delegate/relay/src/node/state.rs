@@ -1,4 +1,7 @@
-//! The state that a node's tasks share, and the events that they report to the driver.
+//! The state that a node's tasks share, and the events that those tasks report to the node's driver.
+//!
+//! The driver (`driver.rs`) decides which hub and log source the node uses, and publishes the result in [`NodeState`]. The
+//! tasks that run sessions and log subscriptions read that state, and send [`NodeEvent`]s back to the driver.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +33,7 @@ use crate::{
     wire::{GatewayAddress, Heartbeat, PROTOCOL},
 };
 
-/// Each session reports about ten events per second.
+/// The capacity of the driver's queue of events. Each session reports about ten events per second.
 const EVENTS_MAX: usize = 1024;
 
 /// Maximum time to wait for a log source. Long enough for a hub to restart.
@@ -94,16 +97,19 @@ pub(super) enum HubEvent {
         head: Revision,
         lacks_lease: bool,
     },
-    /// The hub has a record with this epoch.
+    /// The hub has a topology record with this epoch.
     Epoch(Epoch),
     /// The hub has stopped leading.
     Moved {
         forwards: bool,
     },
-    /// The session carries no log or calls. The driver does not dial its address again until it ends.
+    /// The session carries no log or calls. The driver does not dial the session's address again until the session ends.
     ///
-    /// This happens in three cases: the hub runs in this process, the hub is already connected under another
-    /// address, or this node is the uplink of the home's hub and only polls a standby's hub.
+    /// This happens in three cases:
+    ///
+    /// - The hub runs in this process.
+    /// - The hub is already connected under another address.
+    /// - This process runs the home's elected hub, and only polls a standby's hub.
     Inactive,
     Down(SessionError),
 }
@@ -191,7 +197,7 @@ impl NodeState {
     }
 
     pub(super) async fn report(&self, report: NodeEvent) {
-        // Fails only during shutdown.
+        // Sending fails only during shutdown.
         let _ = self.events.send(report).await;
     }
 
@@ -238,7 +244,7 @@ impl NodeState {
         link.ok_or_else(|| unavailable("not connected to a hub or delegate"))
     }
 
-    /// Discards a log that belongs to a different history from the home's. Its readers need a snapshot.
+    /// Discards a log that belongs to a different history from the home's. The log's readers then need a snapshot.
     pub(super) fn discard_log(&self) {
         self.compacted_revision.store(i64::MAX, Ordering::SeqCst);
         self.local.server.replica.invalidate(None);

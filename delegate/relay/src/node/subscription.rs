@@ -1,4 +1,13 @@
-//! Receives the log from a hub or delegate.
+//! Subscribes to the log at a hub or delegate, and stores the batches in the node's relay (its buffer of compressed batches).
+//!
+//! 1. The node asks for the revision after its last one. The request includes the node's epoch and the replica's last
+//!    write, so that the source can check that both have the same history.
+//! 2. If the source accepts, the node stores the batches without decoding them. In synchronous mode, the stream also says
+//!    up to which revision the log is *released*, which means that clients may see it.
+//! 3. If the source rejects the request, the reason decides what follows. After a compaction the node needs a snapshot. In
+//!    a new epoch it rewinds to the last common revision. With a different history it discards its log.
+//!
+//! The node must never append revisions of one history to those of another.
 
 use std::{
     convert::Infallible,
@@ -48,8 +57,8 @@ pub(super) async fn run(
         report(StreamEvent::Up).await;
     }
     let end = relay.wait_for(Revision::ZERO).await;
-    // The source checks only the replica's history. If the home has lost the unreleased revisions, their numbers now
-    // belong to other commits, so fetch them again.
+    // Fetch any unreleased revisions again. The source can check only the replica's history, which lacks them. If the home
+    // has lost those revisions, their numbers now belong to other commits.
     let retracted = relay.before_unreleased();
     let at = retracted.unwrap_or(end);
     let from = at.revision.next();
@@ -107,9 +116,9 @@ async fn subscribe(
     from: Revision,
     request: SubscribeRequest,
 ) -> Result<(Result<SubscriptionHead, Rejection>, RecvStream), StreamError> {
-    let last_group = relay
-        .last_group()
-        .filter(|_| relay.revision().next() == from);
+    let last_group = relay.last_group();
+    let continues_window = relay.revision().next() == from;
+    let last_group = if continues_window { last_group } else { None };
     let request = SubscribeRequest {
         cluster_id: relay.cluster_id().0,
         epoch: relay.epoch().get(),
@@ -144,7 +153,8 @@ async fn next_chunk(
     }
 }
 
-/// Drops what the home has vouched for when a subscription ends, and tells the home.
+/// When a subscription ends, this guard drops what the home has vouched for (see `vouches.rs`). It also triggers a
+/// heartbeat, which reports the end to the home.
 struct Subscribed<'a>(&'a NodeState);
 
 impl Drop for Subscribed<'_> {
@@ -154,7 +164,7 @@ impl Drop for Subscribed<'_> {
     }
 }
 
-/// Stores batches without decoding them.
+/// Stores the stream's batches in the relay without decoding them, until the stream fails.
 async fn fill_relay(
     node: &NodeState,
     source: &Link,
@@ -164,7 +174,11 @@ async fn fill_relay(
 ) -> Result<Infallible, Box<dyn std::error::Error>> {
     let local = &node.local;
     let mut frames = BatchReader::default();
-    let _subscribed = (head.is_gated || head.is_chunked).then(|| Subscribed(node));
+    let _subscribed = if head.is_gated || head.is_chunked {
+        Some(Subscribed(node))
+    } else {
+        None
+    };
     loop {
         let chunk = next_chunk(&mut recv, head).await?;
         let chunk = chunk.ok_or("the source ended the stream")?;
@@ -297,7 +311,7 @@ impl LogOrigin for NodeOrigin {
         }
         let relay = self.node.local.relay();
         relay.start_for_reader(from, epoch);
-        // The log may have been discarded concurrently.
+        // Check again, because the log may have been discarded concurrently.
         if is_compacted() {
             relay.reset();
             return Err(NEEDS_SNAPSHOT);

@@ -1,6 +1,14 @@
-//! Lets a standby's region release a revision before the home knows that it is stored (decision 0032).
+//! Lets a standby's region show a revision to its clients as soon as the standby has stored it (decision 0032).
 //!
-//! The home *vouches* for a position: it states that this site's copy is all that the log up to there still needs.
+//! In synchronous mode, a revision is *released* to clients once a standby has stored it. Waiting for the home to confirm
+//! that would cost the standby's region another WAN round trip. Instead:
+//!
+//! 1. The home *vouches* for a position in the log stream. That means: up to this position, a revision needs nothing more
+//!    than this site's copy.
+//! 2. When the site's mirror has stored more of the log, this node releases the batches that are both stored and vouched for.
+//!
+//! A vouch must never outlive its subscription, because the next subscription may carry another history with the same
+//! revision numbers.
 
 use std::collections::VecDeque;
 
@@ -9,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::relay::Relay;
 
-/// A mirror that is further behind waits for the home's release.
+/// The limit on tracked batches. If the mirror is further behind, the older revisions wait for the home to release them.
 const BATCHES_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -17,16 +25,17 @@ pub(super) struct Vouches(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The highest position of any subscription.
+    /// The highest position that any subscription has delivered.
     received: Position,
     /// What the home has vouched for in the current subscription.
     vouched: Option<Position>,
-    /// Where its batches end. Members get whole batches only.
+    /// The last position of each batch of the current subscription. Only whole batches are released, because other nodes
+    /// receive only whole batches.
     ends: VecDeque<Position>,
 }
 
 impl Vouches {
-    /// Returns the highest position that the node has ever had.
+    /// Records that the node has the log up to `at`. Returns the highest position that the node has ever had.
     pub(super) fn note_received(&self, at: Position) -> Position {
         let received = &mut self.0.lock().received;
         *received = at.max(*received);
@@ -46,7 +55,10 @@ impl Vouches {
         self.0.lock().vouched = Some(to);
     }
 
-    /// Ends a subscription. The relay loses its history only when nothing more can be released.
+    /// Drops the vouches of a subscription that has ended.
+    ///
+    /// The relay's history id is cleared last. The home takes a cleared id to mean that this site can release nothing more
+    /// by itself.
     pub(super) fn clear(&self, relay: &Relay) {
         let state = &mut *self.0.lock();
         (state.vouched, state.ends) = (None, VecDeque::new());
@@ -55,8 +67,10 @@ impl Vouches {
 
     /// Releases the batches that are vouched for, and that the site has `stored`.
     pub(super) fn release(&self, relay: &Relay, stored: impl FnOnce() -> Option<Position>) {
-        let is_vouched = self.0.lock().vouched.is_some();
-        let Some(stored) = is_vouched.then(stored).flatten() else {
+        if self.0.lock().vouched.is_none() {
+            return;
+        }
+        let Some(stored) = stored() else {
             return;
         };
         let state = &mut *self.0.lock();

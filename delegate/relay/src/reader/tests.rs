@@ -1,4 +1,5 @@
-//! Readers get contiguous commits from the window, the cache and history.
+//! Tests that a local reader of the log gets contiguous commits, whether they come from the relay's window, its cache or
+//! older history.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -113,7 +114,8 @@ async fn reader_alternates_between_cached_and_decoded_batches() {
     for (n, commit) in commits(11..=40).into_iter().enumerate() {
         let batch = encoder.encode(std::slice::from_ref(&commit));
         // Only the middle batches are cached, so the decoder misses part of its group.
-        let cached = (10..20).contains(&n).then(|| Arc::from([commit]));
+        let is_cached = (10..20).contains(&n);
+        let cached = is_cached.then(|| Arc::from([commit]));
         fixture.relay.push(batch, cached).unwrap();
     }
     let mut reader = fixture.log.follow(rev(11), None).await.unwrap();

@@ -1,4 +1,7 @@
-//! Compresses history for a single subscriber until it can join the window.
+//! Supplies one log subscriber with revisions that it cannot get from the relay's window of recent compressed batches.
+//!
+//! [`History`] reads commits from the replica, from a hub's saved log, or from etcd, and compresses them for that
+//! subscriber alone. `log.rs` uses it until the subscriber has caught up and can switch to the shared window.
 
 use std::time::Duration;
 
@@ -71,8 +74,8 @@ impl<'s> History<'s> {
         Ok(batches)
     }
 
-    /// Whether the subscriber should stop reading history, and read the window from the start of a group.
-    /// Call it once after each [`Self::next`].
+    /// Whether the subscriber should stop reading history, and read the window from the start of a compression group. Call
+    /// this once after each [`Self::next`], because it counts the reads.
     pub(super) fn should_give_up(&mut self, next: Revision) -> bool {
         if self.server.relay.seek(next, None).is_err() {
             return false;
@@ -106,7 +109,7 @@ impl<'s> History<'s> {
                 counter!(metrics::HISTORY_READS, "from" => "home").increment(1);
                 none.insert(home.follow(self.next, None).await?)
             }
-            // Not `Compacted`, because etcd may still have the revision.
+            // Do not report `Compacted`, because etcd may still have the revision.
             (None, None) => return Err(unavailable("only a hub can serve this revision")),
         };
         commits
@@ -123,8 +126,11 @@ impl<'s> History<'s> {
         }
         while let Some(reader) = &mut self.from_file {
             match reader.next().await? {
-                // The reader starts at the beginning of a compression group.
-                Some(commits) if commits.last().is_none_or(|it| it.revision < self.next) => {}
+                // Skip the batches before the next revision, because the reader starts at the beginning of a compression group.
+                Some(commits)
+                    if commits
+                        .last()
+                        .is_none_or(|commit| commit.revision < self.next) => {}
                 Some(commits) => return Ok(Some(commits)),
                 None => self.from_file = None,
             }
@@ -132,7 +138,8 @@ impl<'s> History<'s> {
         Ok(None)
     }
 
-    /// An oversized revision is reported as compacted, after all earlier ones have been returned.
+    /// Compresses `commits` into batches. A revision that is too large for a batch is reported as compacted, but only after
+    /// all earlier revisions have been returned.
     fn encode(&mut self, commits: &[Commit]) -> Result<Vec<Batch>, LogError> {
         let mut commits = &commits[commits.partition_point(|commit| commit.revision < self.next)..];
         let mut batches = Vec::new();
@@ -160,9 +167,8 @@ impl<'s> History<'s> {
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
     // Do not read an unreleased revision from the replica, because that could deadlock. The replica gets a revision
     // only after its release, and the release waits for the standby, which may be this subscriber.
-    server
-        .relay
-        .at()
-        .filter(|_| !server.relay.withholds(from))?;
+    if server.relay.at().is_none() || server.relay.withholds(from) {
+        return None;
+    }
     crate::replica::history(&*server.replica.replica()?, from)
 }

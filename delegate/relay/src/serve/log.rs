@@ -1,4 +1,16 @@
-//! Serves one log subscription.
+//! Serves one log subscription, at a hub or at a region's delegate.
+//!
+//! 1. `admit` checks that this node may serve, and that the subscriber's log is a prefix of this node's log: the same
+//!    cluster, no diverged epoch, and the subscriber's last write is in this history. Otherwise the request is rejected
+//!    with a reason.
+//! 2. A subscriber that is behind the relay's *window* of recent batches first gets history that is compressed for it alone.
+//! 3. Once the subscriber has caught up, it gets the window's batches unchanged, at its own pace.
+//!
+//! These things must never happen:
+//!
+//! - The subscriber sees a gap, or revisions from after a reset of the relay. The subscription ends instead.
+//! - A subscriber other than a hub gets an *unreleased* revision, which is a revision that clients may not see yet.
+//! - A subscriber gets keys that its certificate does not allow.
 
 use std::{convert::Infallible, sync::atomic::Ordering};
 
@@ -24,7 +36,7 @@ use crate::{
 /// Compressed bytes per write.
 const STEP_BYTES: usize = 256 << 10;
 
-/// Half the size limit of a message.
+/// The most bytes of log in one `GatedChunk`: half the size limit of a message.
 const GATED_CHUNK_BYTES: usize = 128 << 10;
 
 /// [`SiteService::vouch`](crate::SiteService::vouch) for the subscriber's region.
@@ -84,9 +96,12 @@ pub(crate) async fn serve_log(
         }
     };
     let mut subscriber = Subscriber::new(server, &peer.name, &request, generation, distance);
-    subscriber.site = (request.accepts_unreleased && peer.is_hub).then_some(&peer.name.region);
+    if request.accepts_unreleased && peer.is_hub {
+        subscriber.site = Some(&peer.name.region);
+    }
     subscriber.is_gated = subscriber.needs_gate();
-    // Only a hub's uplink can release revisions before the home does, so only its members need the history.
+    // Only a delegate in a hub's process can release revisions before the home does. So only its subscribers need chunks,
+    // which carry the id of the log's history.
     subscriber.is_chunked =
         subscriber.is_gated || request.accepts_chunks && server.own_hub.is_some();
     subscriber.vouch = request.received.map(|received| (vouch, received.into()));
@@ -108,7 +123,7 @@ pub(crate) async fn serve_log(
         *server.compacted.lock() = Some((generation, subscriber.next));
     }
     if let SubscriptionError::HistoryUnavailable(_) | SubscriptionError::Reset = error {
-        // The batches sent so far are valid, and resetting the stream could discard them.
+        // Finish the stream. The batches sent so far are valid, and a reset could discard them.
         send.finish();
     }
     Err(error)
@@ -127,8 +142,10 @@ struct Admission<'s> {
     history: Option<History<'s>>,
 }
 
-/// Checks that the subscriber's log is a prefix of this node's log. Every wait in here is a part of
-/// [`SUBSCRIBE_TIMEOUT`](crate::timeouts::SUBSCRIBE_TIMEOUT).
+/// Checks that the subscriber's log is a prefix of this node's log.
+///
+/// Every wait in this function must be a part of [`SUBSCRIBE_TIMEOUT`](crate::timeouts::SUBSCRIBE_TIMEOUT), or the
+/// subscriber would give up too early.
 async fn admit<'s>(
     server: &'s LogServer,
     request: &SubscribeRequest,
@@ -136,7 +153,8 @@ async fn admit<'s>(
     let relay = &server.relay;
     let from = Revision::new(request.from);
     let have = group_of(request);
-    // A new hub accepts nodes while it compares its history with the standbys'.
+    // Wait briefly at a hub. A new hub already accepts nodes while it still compares its history with the standbys', and
+    // serves its log only afterwards.
     if server.home.is_some() {
         let _ = timeout(
             CATCH_UP_TIMEOUT,
@@ -148,7 +166,7 @@ async fn admit<'s>(
         return Err(RejectReason::NotServing.into());
     }
     if from <= Revision::ZERO {
-        // etcd would interpret this as "from now on".
+        // Reject revision zero, which etcd would interpret as "from now on".
         return Err(RejectReason::Compacted.into());
     }
     let epoch = Epoch::new(request.epoch);
@@ -201,7 +219,7 @@ async fn admit<'s>(
     match timeout(HISTORY_TIMEOUT, history.prefetch()).await {
         Ok(Err(LogError::Compacted { compacted })) => Err(compacted_at(compacted)),
         Ok(Err(_)) => Err(RejectReason::Behind.into()),
-        // If etcd is slow, it would be as slow for the subscriber's next attempt.
+        // Accept the subscriber even after a timeout. If etcd is slow, it would be just as slow for the subscriber's next attempt.
         Ok(Ok(())) | Err(_) => Ok(Admission {
             generation,
             history: Some(history),
@@ -219,7 +237,8 @@ async fn check_history(
     let local = replica.and_then(|replica| replica.read(|keyspace| write.is_in(keyspace)));
     match (local, &server.home) {
         (Some(true), _) | (None, None) => Ok(()),
-        // Either side may be the outdated one. The subscriber falls back to a hub, which can decide.
+        // This node is a delegate, and cannot tell which side has the outdated history. The subscriber falls back to a
+        // hub, which can decide.
         (Some(false), None) => Err(RejectReason::Behind),
         (Some(false), Some(_)) => Err(RejectReason::OtherCluster),
         (None, Some(home)) => {
@@ -256,9 +275,10 @@ struct Subscriber<'s> {
     /// See [`SubscriptionHead::is_gated`].
     is_gated: bool,
     is_chunked: bool,
-    /// With [`SubscribeRequest::received`].
+    /// The function that says up to where the subscriber's site may release revisions by itself, and its argument
+    /// [`SubscribeRequest::received`].
     vouch: Option<(&'s Vouch<'s>, Position)>,
-    /// The last chunk, without its data.
+    /// The last chunk that was sent, without its data.
     announced: Option<GatedChunk>,
 }
 
@@ -303,9 +323,11 @@ impl<'s> Subscriber<'s> {
             Some(history) => BatchSource::History(Box::new(history)),
             None => self.choose_source(have)?,
         };
-        let mut redactor = scope
-            .is_restricted()
-            .then(|| Redactor::new(scope.clone(), self.next, relay.epoch()));
+        let mut redactor = if scope.is_restricted() {
+            Some(Redactor::new(scope.clone(), self.next, relay.epoch()))
+        } else {
+            None
+        };
         let mut batches = Vec::new();
         loop {
             changes.mark_unchanged();
@@ -335,7 +357,8 @@ impl<'s> Subscriber<'s> {
                     let _ = changes.changed().await;
                     continue;
                 }
-                // The pump was already encoding this batch when the new group was requested.
+                // This batch does not start a compression group, because the hub was already encoding it when the new
+                // group was requested. Fall back to the start of the current group.
                 (BatchSource::Join(_), Some(first)) if first.start().is_none() => {
                     source = self.seek(None)?;
                     continue;
@@ -393,9 +416,13 @@ impl<'s> Subscriber<'s> {
                         gets_unreleased || !relay.withholds(batch.last())
                     }));
             let chunk = self.is_chunked.then(|| self.empty_chunk(gets_unreleased));
-            // What a hub has vouched for must end with its history.
-            let histories = (self.announced.as_ref().zip(chunk.as_ref()))
-                .filter(|_| self.server.home.is_some());
+            // At a hub, end the subscription when the history's id changes. What the hub has vouched for is valid only
+            // within one history.
+            let histories = if self.server.home.is_some() {
+                self.announced.as_ref().zip(chunk.as_ref())
+            } else {
+                None
+            };
             if relay.generation() != self.generation
                 || self.is_gated != self.needs_gate()
                 || histories.is_some_and(|(old, new)| old.history != new.history)
@@ -422,17 +449,20 @@ impl<'s> Subscriber<'s> {
 
     fn empty_chunk(&self, gets_unreleased: bool) -> GatedChunk {
         let relay = &self.server.relay;
-        let vouch = self.vouch.filter(|_| gets_unreleased);
+        let vouch = if gets_unreleased { self.vouch } else { None };
+        let released = if self.is_gated {
+            relay.released_at()
+        } else {
+            None
+        };
         GatedChunk {
             data: Bytes::new(),
-            released: relay
-                .released_at()
-                .filter(|_| self.is_gated)
-                .map(Into::into),
+            released: released.map(Into::into),
             vouched: vouch
                 .and_then(|(vouch, received)| vouch(received))
                 .map(Into::into),
-            // Last, so that a change of the history since the other fields were read is noticed.
+            // Read the history's id last. If the history has changed since the other fields were read, the caller then
+            // notices the new id.
             history: relay.history(),
         }
     }
@@ -460,8 +490,10 @@ impl<'s> Subscriber<'s> {
         }
     }
 
-    /// A hub lets subscribers join only at the end, where it can start a group. A delegate cannot start groups,
-    /// and sends the current one from its beginning.
+    /// Returns a source in the window, if the subscriber can switch to the window now.
+    ///
+    /// A hub lets subscribers join only at the end of the window, where it can start a new compression group. A delegate
+    /// cannot start groups, so it sends the current group from its beginning.
     fn enter_window(&self) -> Option<BatchSource<'s>> {
         let relay = &self.server.relay;
         match self.server.home {

@@ -1,12 +1,15 @@
-//! Removes from the log the keys that a subscriber's certificate does not allow.
+//! Removes the keys that a subscriber's certificate does not allow from the log that is sent to it.
+//!
+//! All other subscribers get the hub's compressed batches unchanged. For a certificate that is restricted to key prefixes,
+//! each batch has to be decoded, filtered and compressed again.
 
 use meridian_keyspace::{KeyScope, Record, Revision};
 use meridian_revlog::{Batch, DecodeError, Decoder, Encoder, Epoch};
 
 use crate::relay::new_encoder;
 
-/// Revisions are contiguous and never empty, so a revision with no visible change is sent as a
-/// deletion of this key, which does not exist.
+/// A key that does not exist. A revision with no visible change is sent as a deletion of this key, because the log's
+/// revisions must be contiguous and never empty.
 const PLACEHOLDER: &[u8] = b"meridian/v1/redacted";
 
 /// Whether a node restricted to `scope` receives `record`. Every node needs the topology record.

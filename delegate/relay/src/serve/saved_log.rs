@@ -1,7 +1,9 @@
-//! Keeps the log in an unnamed temporary file while a standby copies the home's database.
+//! Keeps a hub's log in an unnamed temporary file while a standby copies the home's database.
 //!
-//! The standby needs every revision after its copy. A download can take longer than the home keeps its history, and
-//! than the window in memory lasts. The file has the window's batches as they are, so writing it costs little CPU.
+//! The standby needs every revision after its copy. But a download can take so long that etcd has compacted those
+//! revisions, and the relay's window in memory has evicted them. So `hub/spool.rs` starts a [`SavedLog`] with each
+//! download, and `serve/history.rs` later serves the standby from it. The file has the window's compressed batches
+//! unchanged, so writing it costs little CPU time.
 
 use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc, time::Duration};
 
@@ -13,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::relay::{Generation, ReadCursor, Relay, unavailable};
 
-/// The time between two writes while the log is slow. The smallest window lasts longer at any rate of writes.
+/// The time between two writes to the file while the log grows slowly. Even the smallest window keeps its batches for
+/// longer than this.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The most bytes in one write, unless a batch is larger.
@@ -22,13 +25,13 @@ const WRITE_BYTES: usize = 4 << 20;
 /// Time for a standby to start its etcd and its mirror after the download.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
-/// The standby gets more time for restoring the database, at this rate.
+/// The assumed speed at which a standby restores the database. The idle timeout grows with the database at this rate.
 const RESTORE_BYTES_PER_SECOND: u64 = 5 << 20;
 
 /// Each batch in the file follows its length, as a little-endian `u64`.
 const LENGTH_BYTES: u64 = 8;
 
-/// The log from the start of the window at one moment.
+/// A file with the log, from the revision at which the window started when the file was created.
 pub(crate) struct SavedLog {
     file: File,
     bytes_max: u64,
@@ -79,12 +82,12 @@ impl SavedLog {
         state.last_use.elapsed() >= state.idle_timeout
     }
 
-    /// Notes that a copy is still in progress.
+    /// Records that a standby is still copying, which postpones the idle timeout.
     pub(crate) fn keep(&self) {
         self.state.lock().last_use = Instant::now();
     }
 
-    /// Whether the file still grows. A reader can keep it open for longer.
+    /// Whether batches are still appended. A reader can keep the file open after the recording has ended.
     pub(crate) fn is_recording(&self) -> bool {
         !self.state.lock().has_ended
     }
@@ -147,7 +150,10 @@ impl SavedLog {
     pub(crate) fn open(self: &Arc<Self>, from: Revision, relay: &Relay) -> Option<SavedLogReader> {
         let state = self.state.lock();
         let (_, offset) = state.groups.iter().rfind(|(first, _)| *first <= from)?;
-        (from <= state.end.0 && self.generation == relay.generation()).then(|| SavedLogReader {
+        if from > state.end.0 || self.generation != relay.generation() {
+            return None;
+        }
+        Some(SavedLogReader {
             log: self.clone(),
             offset: *offset,
             decoder: Decoder::new(),

@@ -1,4 +1,9 @@
-//! Serves a snapshot of the replica at one revision, in key order.
+//! Serves a snapshot of this process's replica to another node: all keys at one revision, in key order.
+//!
+//! 1. The request waits for a free slot.
+//! 2. `start_scan` checks that this node may serve, and that the replica belongs to the same history as the log.
+//! 3. The reply states the revision and the number of keys. Compressed chunks follow, with only the keys that the
+//!    receiver's certificate allows.
 //!
 //! The server keeps no state between attempts. A node resumes by naming the revision and its last key.
 
@@ -23,7 +28,8 @@ use crate::{
     wire::{RejectReason, SnapshotHead, SnapshotReply, SnapshotRequest},
 };
 
-/// Time for the node to receive a chunk. A stalled transfer occupies a slot and pins history.
+/// Time for the node to receive a chunk. The limit is needed because a stalled transfer occupies a slot, and keeps the
+/// replica from freeing old history.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves a snapshot, or the rest of one. Only keys in `scope` are sent.
@@ -100,7 +106,7 @@ async fn start_scan<'k>(
     if !relay.cluster_id().matches(ClusterId(request.cluster_id)) {
         return Err(RejectReason::OtherCluster);
     }
-    // Read first, so that the staleness also holds for the snapshot's revision.
+    // Read the provenance before the revision, so that its staleness also holds for the snapshot's revision.
     let mut provenance = slot.provenance();
     let replica = slot.replica().ok_or(RejectReason::Behind)?;
     let revision = request
@@ -122,7 +128,8 @@ async fn start_scan<'k>(
     let caught_up = timeout(CATCH_UP_TIMEOUT, relay.wait_for(revision))
         .await
         .is_ok();
-    // The snapshot may have keys that were written after authentication was enabled.
+    // If authentication was switched on or off meanwhile, report its state as unknown. The snapshot may have keys that
+    // were written after authentication was enabled.
     if let (Some(before), Some(now)) = (&mut provenance, slot.provenance()) {
         before
             .auth_enabled

@@ -1,4 +1,4 @@
-//! Subscriptions and snapshots over a real link.
+//! Tests how a hub or delegate serves log subscriptions and snapshots over a real link, and when it rejects them.
 
 use std::sync::atomic::Ordering;
 
@@ -72,7 +72,7 @@ impl Fixture {
                         StreamKind::Snapshot => {
                             drop(serve_snapshot(&server, send, recv, &Default::default()).await)
                         }
-                        other => panic!("{other:?}"),
+                        unexpected => panic!("{unexpected:?}"),
                     }
                 });
             }

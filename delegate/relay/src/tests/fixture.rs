@@ -1,4 +1,5 @@
-//! An embedded home with hubs and nodes.
+//! The fixture for tests of whole hubs and nodes: starts them in front of an embedded home, and compares their replicas
+//! with that home.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

@@ -1,4 +1,4 @@
-//! A UDP forwarder in front of a hub, which can be cut.
+//! A UDP forwarder that tests put between a node and its hub, to cut and restore the network path.
 
 use std::{
     collections::{HashMap, hash_map::Entry},

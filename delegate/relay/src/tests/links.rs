@@ -1,4 +1,5 @@
-//! Every node applies each revision once and in order, whatever happens to hubs, delegates and links.
+//! Tests real hubs and nodes over QUIC on loopback. Every node must apply each revision once and in order, whatever happens
+//! to hubs, delegates and links.
 
 use std::net::Ipv4Addr;
 
@@ -304,7 +305,7 @@ async fn any_node_returns_the_status_of_all_nodes() {
             let all = node.node.status_all().await.unwrap();
             let actual: Vec<_> = all
                 .iter()
-                .map(|one| (one.node.to_string(), one.document.clone()))
+                .map(|status| (status.node.to_string(), status.document.clone()))
                 .collect();
             // On an overloaded machine a node can miss the timeout.
             tries += 1;

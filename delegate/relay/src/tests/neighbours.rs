@@ -1,4 +1,4 @@
-//! Channels between the nodes of a region.
+//! Tests the message channels between the nodes of one region, which must open and reopen without a hub.
 
 use std::collections::BTreeMap;
 

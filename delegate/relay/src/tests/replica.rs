@@ -1,4 +1,4 @@
-//! A minimal replica that follows a log and panics on a gap or duplicate.
+//! A minimal replica for tests. It loads a snapshot, follows a log, and panics on a gap or a duplicate revision.
 
 use std::{
     sync::{

@@ -1,7 +1,7 @@
-//! Runs the real state machines, windows and codecs in a simulated network with seeded faults.
+//! Simulates the distribution of the log: runs the real state machines, windows and codecs in a network with seeded faults.
 //!
-//! Every node must receive the log without gaps or duplicates and recover from any single fault within 2 s.
-//! Each region must settle on one copy over the WAN, and subscriptions must never form a cycle.
+//! Every node must receive the log without gaps or duplicates, and must recover from any single fault within 2 s. Each
+//! region must settle on one copy of the log over the WAN, and subscriptions must never form a cycle.
 
 #![allow(clippy::print_stdout, reason = "prints the steps of a failing seed")]
 
@@ -14,7 +14,7 @@ mod simulator;
 
 use self::simulator::Bug;
 
-/// The default. Set `MERIDIAN_SEEDS` for a longer run.
+/// The default number of seeds. Set `MERIDIAN_SEEDS` for a longer run.
 const SEEDS: u64 = 60;
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -88,10 +88,10 @@ fn every_seed_follows_moves() {
 fn the_same_seed_gives_the_same_trace() {
     for seed in 1..5 {
         let run = || scenario::run_faults(seed, |layout| layout.is_traced = true);
-        let one = run();
-        let two = run();
-        assert_eq!(one.trace, two.trace, "seed {seed}");
-        assert_eq!(one.hash, two.hash, "seed {seed}");
+        let first = run();
+        let second = run();
+        assert_eq!(first.trace, second.trace, "seed {seed}");
+        assert_eq!(first.hash, second.hash, "seed {seed}");
     }
     let hash = |seed| scenario::run_faults(seed, |layout| layout.is_traced = true).hash;
     assert_ne!(hash(1), hash(2));

@@ -1,4 +1,4 @@
-//! Compatibility between releases. The `link` fuzz target covers malformed input.
+//! Checks that the encoding of link messages stays compatible between releases. The `link` fuzz target covers malformed input.
 
 use prost::Message;
 

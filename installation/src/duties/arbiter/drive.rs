@@ -1,4 +1,10 @@
-//! The duty of looking after the arbiter.
+//! The I/O of the duty that maintains the arbiter (the etcd cluster or bucket that grants the home its lease).
+//!
+//! On the home's elected hub, this module probes the arbiter's members, passes the results to `plan.rs`, and writes each
+//! step to the installation's record. A machine that is assigned to run a member of the arbiter is the *holder* of a
+//! *seat*.
+//!
+//! Two arbiters must never both grant a lease. So the arbiter in use is closed before the record names another arbiter.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +25,8 @@ use crate::{
     settings::{arbiter::wanted_bucket, progress::RolloutProgress},
 };
 
-/// A bucket that was probed longer ago is probed again before the arbiter in use is closed for it.
+/// How long a successful probe of a bucket counts. After that, the bucket is probed again before the arbiter in use is
+/// closed in its favour.
 const PROBE_VALIDITY: Duration = Duration::from_secs(60);
 
 pub(crate) struct Arbiter {
@@ -30,7 +37,7 @@ pub(crate) struct Arbiter {
     prepared: Option<(ArbiterBucket, Instant)>,
 }
 
-/// Connections to the arbiter's members in one record.
+/// Connections to the arbiter's members, as one version of the record lists them.
 struct Seats {
     record: Arc<Record>,
     members: Vec<(PublicKey, Box<dyn Client>)>,
@@ -55,9 +62,9 @@ impl Seats {
         let probes = self.members.iter().map(|(holder, member)| async move {
             let votes = member.view().await.is_ok_and(|view| {
                 view.is_of(self.record.arbiter_generation)
-                    && view.voters().any(|one| one.id == view.member_id)
+                    && view.voters().any(|voter| voter.id == view.member_id)
             });
-            (!votes).then(|| holder.clone())
+            if votes { None } else { Some(holder.clone()) }
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
@@ -69,11 +76,12 @@ impl HubMachine {
         Ok(Seats::connect(self, record.clone())?.silent().await)
     }
 
-    /// Whether the arbiter has a member at an address of no present or former machine. A thief has added it, and it can keep others out.
+    /// Whether the arbiter has a member whose address belongs to no present or former machine. Only a thief can have added
+    /// such a member, and it can keep other members from joining.
     pub(crate) async fn has_foreign_member(&self, record: &Arc<Record>) -> Result<bool> {
         let machines = record.machines.iter().chain(&record.removed);
         let known: Vec<_> = machines
-            .map(|one| format!("https://{}", one.peer_address(Kind::Arbiter)))
+            .map(|owner| format!("https://{}", owner.peer_address(Kind::Arbiter)))
             .collect();
         let seats = Seats::connect(self, record.clone())?;
         let views = join_all(seats.members.iter().map(|(_, member)| member.view())).await;
@@ -92,7 +100,10 @@ impl Arbiter {
         }
     }
 
-    /// Returns the holders of seats whose member is silent, and those of them and of their spares whose node responds.
+    /// Probes the arbiter's members. Returns two lists:
+    ///
+    /// 1. the holders of seats whose member is silent;
+    /// 2. the machines among those holders and their spares whose node responds.
     async fn probe_seats(
         &mut self,
         record: &Arc<Record>,
@@ -107,9 +118,10 @@ impl Arbiter {
         let mut probes = Vec::new();
         for holder in record.arbiter().filter(|seat| silent.contains(&seat.key)) {
             for machine in record.spares(holder).chain([holder]) {
-                probes.push(
-                    async move { local.responds(machine).await.then(|| machine.key.clone()) },
-                );
+                probes.push(async move {
+                    let responds = local.responds(machine).await;
+                    responds.then(|| machine.key.clone())
+                });
             }
         }
         let responding = join_all(probes).await.into_iter().flatten().collect();
@@ -133,7 +145,7 @@ impl Arbiter {
         Ok(bucket)
     }
 
-    /// Returns whether the abandoned bucket of `record` is closed now.
+    /// Tries to close the bucket that a recovery has abandoned. Returns whether the bucket is closed now.
     async fn close_abandoned(&self, record: &Record) -> bool {
         let Some(bucket) = &record.abandoned_bucket else {
             return true;
@@ -168,7 +180,8 @@ impl Duty for Arbiter {
             return Ok(None);
         }
         let record = local.get();
-        // An object is the arbiter only once.
+        // Discard the prepared object once it is in use. An object can be the arbiter only once, because a closed object
+        // never opens again.
         if let Some(in_use) = &record.bucket {
             self.prepared
                 .take_if(|(bucket, _)| bucket.object == in_use.object);
@@ -222,12 +235,14 @@ impl Duty for Arbiter {
             && let Some(generation) = seen.arbiter_in_use()
         {
             hub.close_arbiter(generation).await?;
-            // A standby that fails now takes the home's lease with it, so the change must not wait for that standby.
+            // The change must not wait for a standby. With the arbiter closed, the home's lease depends on the standbys,
+            // so a standby that fails now would block the very change that restores the lease.
             commit = Commit::WithoutStandby;
         }
         let change = |record: &mut Record| {
             let generations =
                 |record: &Record| (record.arbiter_generation, record.arbiter_in_use());
+            // The step was planned for the arbiter in the facts. Do nothing if that arbiter has been replaced meanwhile.
             if generations(record) != generations(seen) {
                 return Ok(());
             }

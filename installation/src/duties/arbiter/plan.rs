@@ -1,13 +1,17 @@
-//! Decides which store is the arbiter, and when the seats of its cluster change.
+//! Decides which store is the arbiter, and which machines run the members of its cluster. It does no I/O.
 //!
-//! The arbiter is the bucket that `arbiter.url` names. Without that setting, it is a cluster with one member in each of
-//! three regions. A change has three steps, and each can be repeated (decision 0055):
+//! The arbiter grants the home its lease, which makes failover automatic. It is the bucket that `arbiter.url` names.
+//! Without that setting, it is an etcd cluster with one member in each of three regions. A machine that runs such a member
+//! holds a *seat*. If a member stays silent, its seat moves to a *spare*: another machine that can take it.
 //!
-//! 1. The new arbiter is made ready, while the old one still grants leases.
-//! 2. The home closes the old one. From then on its lease comes only from the promises of the other sites.
-//! 3. The record names the new one.
+//! Changing the arbiter has three steps, and each step can be repeated (decision 0055):
 //!
-//! A closed arbiter never opens again. If the operator takes a change back after step 2, a new generation replaces it.
+//! 1. The new arbiter is made ready, while the old arbiter still grants leases.
+//! 2. The home closes the old arbiter. From then on, the home's lease comes only from the promises of the other sites.
+//! 3. The installation's record names the new arbiter.
+//!
+//! Two arbiters must never both grant a lease, so a closed arbiter never opens again. If the operator takes a change back
+//! after step 2, a new generation replaces the closed arbiter.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,13 +25,15 @@ use crate::{
     record::{ARBITER_MEMBERS, Record},
 };
 
-/// How long a member may be silent before its seat moves. Longer than a restart of its machine's node.
+/// How long a member may be silent before its seat moves. This is longer than a restart of the machine's node.
 const VACANT_AFTER: Duration = Duration::from_secs(15);
 
-/// The same while its node responds, and so is probably still taking the seat. Also the time to found an arbiter.
+/// How long a member may be silent while its machine's node responds, which suggests that the member is still joining. A
+/// new arbiter also gets this long to form.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// The time between two attempts to close an abandoned bucket. It may be gone for good, so a failure is no problem.
+/// The time between two attempts to close an abandoned bucket. A failure is not reported as a problem, because the bucket
+/// may be gone for good.
 const ABANDONED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The home gives an abandoned bucket up after this many attempts, which is one day.
@@ -37,7 +43,7 @@ pub(crate) struct Facts {
     pub(crate) record: Arc<Record>,
     /// The holders of seats whose member is not a voter in a quorum.
     pub(crate) silent: Vec<PublicKey>,
-    /// Those of the silent holders and their spares whose node responds.
+    /// The machines, among the silent holders and their spares, whose node responds.
     pub(crate) responding: Vec<PublicKey>,
     /// The bucket that the settings name.
     pub(crate) wanted: Option<BucketAddress>,
@@ -49,26 +55,27 @@ pub(crate) struct Facts {
     pub(crate) failed_hub: Option<String>,
 }
 
-/// A change of the record. It applies only to the arbiter's generation in the facts.
+/// A change of the record. It applies only while the arbiter still has the generation that the facts have shown.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
     /// Closes the bucket, if one is in use. From then on the home needs a lease from the cluster.
     UseCluster,
     /// Prepares a new object in this bucket, closes the arbiter in use, and makes the object the arbiter.
     UseBucket(BucketAddress),
-    /// Closes the arbiter in use, and leaves none.
+    /// Closes the arbiter in use, and leaves the installation without an arbiter.
     Drop,
-    /// The bucket in use has another CA.
+    /// Updates the address of the bucket in use, whose CA has changed.
     SetAddress(BucketAddress),
     MoveSeat {
         from: PublicKey,
         to: PublicKey,
     },
-    /// Founds a cluster, in place of any that has never been used.
+    /// Founds a cluster, in place of any cluster that has never been used.
     FoundCluster,
     /// Stops the members of a cluster that has never been used.
     DissolveCluster,
-    /// Closes the bucket that a recovery has abandoned. With `is_last`, the record forgets it even if that fails.
+    /// Closes the bucket that a recovery has abandoned. With `is_last`, the bucket is deleted from the record even if
+    /// closing fails.
     CloseAbandoned {
         is_last: bool,
     },
@@ -78,11 +85,12 @@ pub(crate) enum Step {
 pub(crate) struct Planner {
     generation: i64,
     silent_since: Vec<(PublicKey, Instant)>,
-    /// The number of attempts to close the abandoned bucket, and the time of the last one.
+    /// The number of attempts to close the abandoned bucket, and the time of the last attempt.
     abandoned_attempts: Option<(u32, Instant)>,
 }
 
-/// Whether any state of the members could lead to a step.
+/// Whether the members have to be probed. They need not be if the cluster is in use and no seat has a spare, because no
+/// step could follow.
 pub(crate) fn needs_probes(record: &Record) -> bool {
     record
         .arbiter()
@@ -100,7 +108,7 @@ impl Planner {
         if let Some(step) = self.close_abandoned(&facts.record, now) {
             return Next::Do(step);
         }
-        // A change can wait for a long time, so the cluster in use is repaired first.
+        // Repair the cluster in use first, because a change to another arbiter can wait for a long time.
         if facts.record.uses_arbiter_cluster
             && !facts.is_closed
             && let Some(step) = self.move_a_seat(facts, now)
@@ -180,7 +188,7 @@ impl Planner {
         let Facts {
             record, responding, ..
         } = facts;
-        // Only a quorum can admit another member.
+        // Do nothing if all members are silent, because only a quorum can admit another member.
         if record.arbiter().count() == facts.silent.len() {
             return None;
         }
@@ -208,14 +216,15 @@ fn towards_bucket(facts: &Facts, wanted: &BucketAddress) -> Next<Step> {
     let record = &facts.record;
     let current = record.bucket.as_ref().map(|bucket| &bucket.address);
     let step = match current {
-        // The home has no arbiter to fall back on, so it does not wait for the other hubs.
+        // The arbiter in use is closed, so the home has no arbiter to fall back on. Do not wait for the other hubs to
+        // check the settings.
         _ if facts.is_closed => return Next::Do(Step::UseBucket(wanted.clone())),
         Some(address) if address == wanted && record.arbiter().next().is_none() => {
             return Next::Idle;
         }
         Some(address) if address == wanted => return Next::Do(Step::DissolveCluster),
         Some(address) if address.url == wanted.url => Step::SetAddress(wanted.clone()),
-        // One site has nothing to decide.
+        // A single site needs no arbiter, because no other site could take over.
         None if !record.has_arbiter() && record.site_count() < 2 => return Next::Idle,
         Some(_) | None => Step::UseBucket(wanted.clone()),
     };
@@ -239,7 +248,7 @@ mod tests {
         BucketAddress { url, ca: None }
     }
 
-    /// One machine in each region, of which the third is a witness. They have not formed an arbiter.
+    /// Returns facts with one machine in each region, of which the third is a witness. The machines have not formed an arbiter.
     fn facts(regions: &[&str], wanted: Option<&str>) -> Facts {
         let mut record = Record::default();
         for (region, role) in regions.iter().zip([Role::Site, Role::Site, Role::Witness]) {

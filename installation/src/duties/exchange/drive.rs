@@ -1,4 +1,9 @@
-//! Both sides of [`HubRequest::Sync`], and a machine's first start.
+//! The I/O of the exchange in which machines fetch the record (the list of machines) and the shared settings from the hubs.
+//!
+//! - [`Exchange`] holds this machine's settings and its report. On a hub, it also answers the long-polling
+//!   [`HubRequest::Sync`] of other machines, and collects their reports.
+//! - [`HubExchange`] is the duty that polls one hub. `plan.rs` decides its steps.
+//! - The methods of [`LocalRecord`] here perform a machine's first start, announce a new address, and react to a hub's refusal.
 
 use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
 
@@ -28,13 +33,13 @@ use crate::{
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its machine is no longer part of the installation.
+    /// The machine is no longer part of the installation.
     #[error(transparent)]
     Departed(Departure),
-    /// A hub has refused its first start.
+    /// A hub has refused the node's first start.
     #[error(transparent)]
     Refused(Refusal),
-    /// Its files are unusable.
+    /// The node's files are unusable.
     #[error(transparent)]
     Failed(#[from] anyhow::Error),
 }
@@ -43,7 +48,7 @@ pub enum OpenError {
 pub(crate) struct Exchange {
     local: Arc<LocalRecord>,
     pub(crate) settings: watch::Sender<Arc<SharedSettings>>,
-    /// `None` until the machine has examined itself.
+    /// This machine's report. `None` until the machine has checked its own state for the first time.
     report: watch::Sender<Option<MachineReport>>,
     pub(crate) reports: Mutex<Reports>,
 }
@@ -54,13 +59,13 @@ struct HubExchange {
     hub: Machine,
     planner: Planner,
     reports: watch::Receiver<Option<MachineReport>>,
-    /// The exchanges with all hubs share these.
+    /// The settings that each hub has last sent. The exchanges with all hubs share this value.
     copies: Arc<Mutex<Copies>>,
     /// The parts of the hub's last reply that no step has used yet.
     reply: Reply,
 }
 
-/// Counts a machine as running while it exists.
+/// While this guard exists, the hub counts the machine as running.
 struct OpenRequest<'a> {
     reports: &'a Mutex<Reports>,
     id: String,
@@ -183,7 +188,8 @@ impl Exchange {
         }
     }
 
-    /// Counts this machine's own report. Behind NAT, a hub may not reach its own address.
+    /// Feeds this machine's own report into its own list of reports. The report does not go through the network, because
+    /// behind NAT a hub may not reach its own address.
     pub(crate) async fn report_to_itself(&self) -> Infallible {
         let mut reports = self.report.subscribe();
         loop {
@@ -193,19 +199,24 @@ impl Exchange {
         }
     }
 
-    /// Handles a request at a hub. The reply is empty after a while without news.
+    /// Handles a [`HubRequest::Sync`] at a hub. Waits until there is a newer record or other settings, and returns an empty
+    /// reply after a timeout.
     pub(crate) async fn serve(&self, caller: &Machine, request: &SyncRequest) -> Reply {
         let mut records = self.local.subscribe();
         let mut settings = self.settings.subscribe();
         let is_counted = self.shares_settings_with(caller);
-        let report = request.report.clone().filter(|_| is_counted);
+        let report = if is_counted {
+            request.report.clone()
+        } else {
+            None
+        };
         let _open = report.map(|report| self.open_request(caller, report));
         let wait = async {
             loop {
                 if let Some(news) = self.news(caller, request) {
                     return news;
                 }
-                // Its suspension has ended, so the report in its next request counts.
+                // The caller's suspension has ended. Reply now, so that the caller sends a new request, whose report then counts.
                 if !is_counted && self.shares_settings_with(caller) {
                     return Reply::default();
                 }
@@ -219,16 +230,24 @@ impl Exchange {
     }
 
     fn news(&self, caller: &Machine, request: &SyncRequest) -> Option<Reply> {
-        // New secrets follow the removal that calls for them, so the caller is checked after they were read.
-        let settings = Some(self.current().visible_to(caller))
-            .filter(|visible| Some(visible.digest()) != request.settings)
-            .filter(|_| self.shares_settings_with(caller));
+        // Read the settings before checking the caller. New secrets are created after the removal that calls for them, so
+        // with this order a removed caller can never get them.
+        let visible = self.current().visible_to(caller);
+        let is_changed = Some(visible.digest()) != request.settings;
+        let settings = if is_changed && self.shares_settings_with(caller) {
+            Some(visible)
+        } else {
+            None
+        };
         let record = Some(self.local.record_for(caller, &self.local.get())).filter(|record| {
             request
                 .version
                 .is_none_or(|version| is_news(record, version))
         });
-        (record.is_some() || settings.is_some()).then(|| Reply {
+        if record.is_none() && settings.is_none() {
+            return None;
+        }
+        Some(Reply {
             record: record.map(Arc::unwrap_or_clone),
             settings,
             ..Reply::default()
@@ -320,8 +339,9 @@ impl HubExchange {
 }
 
 impl LocalRecord {
-    /// Prepares the start of the node in `dir`. Load its configuration afterwards. The first start waits for the home;
-    /// later ones need no other machine.
+    /// Prepares the start of the node in `dir`. Load the node's configuration afterwards.
+    ///
+    /// The first start waits for the home, which has to record it. Later starts need no other machine.
     pub async fn open(dir: &Path) -> Result<Arc<Self>, OpenError> {
         let dir = Directory::new(dir)?;
         let router = dir.router()?.clone();
@@ -337,7 +357,11 @@ impl LocalRecord {
             return Err(OpenError::Departed(departure));
         }
         let local = Self::load(dir, network, clock)?;
-        while !local.get().started().any(|one| one.key == local.me.key) {
+        while !local
+            .get()
+            .started()
+            .any(|machine| machine.key == local.me.key)
+        {
             match local.call_any(&HubRequest::Start, RETRY_DELAY_MAX).await {
                 Ok(reply) => local.set_started(reply.record.context("the hub sent no record")?),
                 Err(Refusal::Unavailable(problem)) => {
@@ -348,7 +372,7 @@ impl LocalRecord {
             }
         }
         local.dir.store(&local.get())?;
-        // A hub certifies itself, and cannot start without a certificate.
+        // A hub signs its own certificate, so it can renew an invalid certificate now. It could not start without one.
         if local.me.role == Role::Site && local.check_certificate().is_err() {
             local.renew_certificate().await?;
         }
@@ -359,7 +383,7 @@ impl LocalRecord {
     async fn check_listed(&self) -> Result<(), Departure> {
         for hub in self.trusted_hubs(&self.get()) {
             if let Err(refusal @ Refusal::NotListed(_)) = self.call(hub, &HubRequest::FETCH).await {
-                // It has never run, and so has no data to keep.
+                // Any departure counts as a plain removal, because the machine has never run and so has no data to keep.
                 let reacted = self.react(hub, &refusal).await;
                 sleep(reacted.map_err(|_| Departure::Removed)?).await;
             }
@@ -367,7 +391,7 @@ impl LocalRecord {
         Ok(())
     }
 
-    /// Adopts the record of `hub`, if that responds. The router need not know its address.
+    /// Adopts the record of `hub`, if the hub responds. The hub's address need not be in the routing table.
     pub(crate) async fn fetch_from(&self, hub: &Machine) {
         let fetching = self.call_at(hub.entry_from(&self.me.region), hub, &HubRequest::FETCH);
         if let Ok(Ok(reply)) = timeout(OUTLOOK_TIMEOUT, fetching).await {
@@ -396,7 +420,8 @@ impl LocalRecord {
         pending().await
     }
 
-    /// Returns when this hub has been given another address that needs no restart, unlike a new host.
+    /// Returns when the operator has given this hub another address that can change without a restart. A new host needs a
+    /// restart, so it does not count.
     async fn wait_for_other_address(&self, announced: Option<Address>) {
         const CHECK_INTERVAL: Duration = Duration::from_secs(5);
         if self.me.role != Role::Site {
@@ -439,7 +464,8 @@ impl LocalRecord {
         }
     }
 
-    /// `record` is `None` if the hub has none that this machine may lack.
+    /// Adopts a record from `hub`, and records whether this node has refused it. `record` is `None` if the hub has no
+    /// record that this machine may lack.
     fn adopt_from(&self, hub: &Machine, record: Option<Record>) {
         *self.rejoin_problem.lock() = None;
         let adopted = match record {
@@ -485,13 +511,14 @@ impl LocalRecord {
         }
     }
 
-    /// Changes nothing if only the record of `hub` was outdated. Returns the time until the next request.
+    /// Joins again as a gateway that `hub` does not list. This changes nothing if the hub's record was merely outdated.
+    /// Returns the time until the next request.
     async fn rejoin(&self, hub: &Machine) -> Duration {
         let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
         let mut machine = self.me.clone();
         machine.state.has_started = true;
         let request = HubRequest::Join {
-            // Without a token, the hub's refusal names the fix.
+            // Send the request even without a token, because the hub's refusal then names the fix.
             secret: serde_json::from_str(&secret).unwrap_or_default(),
             machine,
             client_ca: String::new(),

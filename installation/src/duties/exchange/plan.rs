@@ -1,4 +1,14 @@
-//! Decides what a machine asks a hub, and what it believes of the response.
+//! Decides what a machine asks a hub, and which parts of the response it accepts. It does no I/O.
+//!
+//! Each machine polls each hub for the *record* (the installation's list of machines) and the shared settings. The
+//! [`Planner`] repeats: send the request, adopt the record, merge the settings, pause.
+//!
+//! The difficulty is that a hub can be wrong. It may have missed a recovery (a run of `meridian recover`), or it may have
+//! missed the removal of a stolen hub and now repeat what the thief has sent. So:
+//!
+//! - Settings count only if they come from a trusted hub.
+//! - A machine stops as removed only if it trusts the hub, or the hub proves a later recovery.
+//! - A secret counts only once the machine has the record that has called for it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,21 +28,23 @@ use crate::{
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Hubs get a recovery this long before witnesses and gateways, which cannot pass it on. If only they had it when the
-/// recovering machine is lost, they would accept no record of the remaining hubs.
+/// How long witnesses and gateways wait before they adopt a record with a new recovery, so that the hubs get it first.
+///
+/// Witnesses and gateways cannot pass a record on. If only they had the recovery when the recovering machine is lost, they
+/// would accept no record from the remaining hubs.
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
 
-/// How often a witness or gateway checks that the hubs have its last recovery.
+/// How often a witness or gateway checks that the hubs have the last recovery that it has.
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a machine has at one moment of its exchange with `hub`.
+/// This machine's state at one moment of its exchange with `hub`.
 pub(super) struct Facts {
     pub(super) me: Machine,
     pub(super) hub: PublicKey,
     pub(super) record: Arc<Record>,
     /// The removals that the record lacks.
     pub(super) missed: Vec<Removal>,
-    /// The hubs that cannot be speaking for a removed one.
+    /// The hubs that this machine trusts, because they cannot be passing on what a removed hub has sent.
     pub(super) trusted: Vec<PublicKey>,
     /// In Unix milliseconds.
     pub(super) now_ms: i64,
@@ -44,7 +56,7 @@ pub(super) enum Step {
     CheckRecovery,
     /// Sends the [request](Planner::request), and waits for the response or for a new report.
     Sync,
-    /// Adopts the record in the reply. A reply without one shows that the hub accepts this machine's record.
+    /// Adopts the record in the reply. A reply without a record shows that the hub has no newer record.
     AdoptRecord,
     /// Merges the settings in the reply, if it has any.
     MergeSettings,
@@ -56,12 +68,12 @@ pub(super) enum Step {
 
 /// The result of a step that the next facts will not show.
 pub(super) enum Outcome {
-    /// With the recovery epoch of the record in the reply, if it has one.
+    /// The hub has replied. The value is the recovery epoch of the record in the reply, if the reply has a record.
     Replied(Option<Epoch>),
     Refused(Refusal),
     /// The hub need not send the settings with this digest again.
     Merged(Digest),
-    /// With the time until the next request.
+    /// The machine has reacted to a refusal. The value is the time until the next request, or why the machine has to stop.
     Reacted(Result<Duration, Departure>),
 }
 
@@ -69,14 +81,14 @@ pub(super) enum Outcome {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reaction {
     Retry,
-    /// A removed hub may have told this one so.
+    /// Ignores the refusal, because the hub may have got its record from a removed hub.
     Disbelieve,
     /// Joins again with the stored token.
     Rejoin,
     /// The hub has removed this machine, but has missed the recovery that this machine follows.
     ReportSecondHome,
     StopAsRemoved,
-    /// A recovery has started from a record without this machine. No later record will list it.
+    /// Stops the node, because a recovery has started from a record without this machine. No later record will list the machine.
     StopAsLeftOut,
 }
 
@@ -85,8 +97,11 @@ impl Facts {
         self.trusted.contains(&self.hub)
     }
 
-    /// Whether this gateway or witness takes `new`, whatever its own record says. It cannot pass a record on, so a stolen
-    /// hub can give it one that no other hub knows of, and that outranks the removal.
+    /// Whether this gateway or witness has to adopt `new`, although its own record would normally outrank `new`.
+    ///
+    /// A gateway or witness cannot pass a record on. So a stolen hub can give it a record that no other hub has, and that
+    /// outranks the thief's removal. The machine therefore goes back to a trusted hub's record that locks out a hub which
+    /// it still trusts.
     pub(super) fn must_reset(&self, new: &Record) -> bool {
         planted!(GatewayKeepsAForgedRecord, return false);
         let is_locked_out = |key: &PublicKey| {
@@ -111,7 +126,7 @@ impl Facts {
         }
     }
 
-    /// `last` is the hub's last recovery, if it was asked and has responded.
+    /// Decides how to react to a refusal. `last` is the hub's last recovery, if the hub was asked for it and has responded.
     pub(super) fn react_to(&self, refusal: &Refusal, last: Option<&LastRecovery>) -> Reaction {
         let own = self.record.recovery_epoch();
         match refusal {
@@ -124,7 +139,7 @@ impl Facts {
             // The hub's record may just be outdated.
             Refusal::NotListed(_) => Reaction::Retry,
             Refusal::Removed if self.record.recovery.is_none() => Reaction::StopAsRemoved,
-            // Without the last recovery, the hub's record counts for nothing.
+            // This machine follows a recovery. The refusal counts only if the hub has that recovery too, or a later one.
             Refusal::Removed => match last {
                 Some(last) if last.epoch >= own => Reaction::StopAsRemoved,
                 Some(_) => Reaction::ReportSecondHome,
@@ -148,7 +163,7 @@ pub(super) struct Planner {
     stage: Stage,
     /// The settings that the hub has last sent.
     settings: Option<Digest>,
-    /// When the hub has first sent a later recovery than this machine has.
+    /// When the hub has first sent a later recovery than the one that this machine has.
     recovery_seen: Option<Instant>,
     recovery_checked: Instant,
 }
@@ -158,7 +173,7 @@ enum Stage {
     Unsent,
     /// The reply's record is adopted or skipped, and its settings come next.
     PastRecord,
-    /// The same for the settings.
+    /// The reply's settings are merged or skipped too.
     PastSettings,
     After(Outcome),
 }
@@ -177,7 +192,7 @@ impl Planner {
         let step = match std::mem::replace(&mut self.stage, Stage::Unsent) {
             Stage::Unsent if self.checks_recovery(facts, now) => Step::CheckRecovery,
             Stage::Unsent => Step::Sync,
-            // The record comes first, because it says whose settings and which secrets count.
+            // Adopt the record before the settings, because the record determines which hubs are trusted and which secrets count.
             Stage::After(Outcome::Replied(recovery))
                 if recovery.is_none_or(|epoch| self.takes_record(facts, epoch, now)) =>
             {
@@ -209,7 +224,8 @@ impl Planner {
         }
     }
 
-    /// Whether this machine considers the hub's record now, whose last recovery has `epoch`. If not, the hub sends it again.
+    /// Whether this machine adopts the hub's record now. `epoch` is that of the record's last recovery. If the result is
+    /// `false`, the hub sends the record again.
     fn takes_record(&mut self, facts: &Facts, epoch: Epoch, now: Instant) -> bool {
         facts.me.role == Role::Site
             || epoch <= facts.record.recovery_epoch()
@@ -226,7 +242,8 @@ impl Planner {
         }
     }
 
-    /// Whether to ask now if the hub has missed a recovery that this machine cannot pass on.
+    /// Whether it is time to ask if the hub has missed this machine's last recovery. Only witnesses and gateways ask,
+    /// because they cannot pass the recovery on.
     fn checks_recovery(&mut self, facts: &Facts, now: Instant) -> bool {
         let is_due = facts.me.role != Role::Site
             && facts.record.recovery.is_some()
@@ -243,7 +260,7 @@ impl Planner {
 pub(super) struct Copies(BTreeMap<PublicKey, SharedSettings>);
 
 impl Copies {
-    /// Adds the settings that the hub has sent, and returns those that follow for a machine that has `own`.
+    /// Stores the settings that the hub has sent, and returns the settings that result for a machine that currently has `own`.
     pub(super) fn merge(
         &mut self,
         facts: &Facts,
@@ -253,10 +270,12 @@ impl Copies {
         if !facts.trusts_hub() {
             return own.clone();
         }
-        // Secrets that no record calls for yet may be a thief's. A later record starts the exchange again.
+        // Leave out the secrets that this machine's record does not call for yet, because they may be a thief's. A later
+        // record starts the exchange again, which fetches them then.
         let due = theirs.without_secrets_after(facts.record.version);
         self.0.insert(facts.hub.clone(), due);
-        // Other machines cannot pass a change on. They drop one that no hub has any more.
+        // A gateway or witness that has the settings of all hubs starts from nothing. It cannot pass a change on, so it
+        // has to drop a change that no hub has any more.
         let is_complete =
             facts.me.role != Role::Site && facts.trusted.iter().all(|hub| self.0.contains_key(hub));
         let mut merged = if is_complete {
@@ -271,8 +290,10 @@ impl Copies {
     }
 }
 
-/// Whether a caller at `version` may lack `record`. It may lack a recovery or the removal of a hub although its version is
-/// higher, if the former home or that hub has made later changes.
+/// Whether a caller whose record has `version` may lack `record`.
+///
+/// A caller with a higher version may still lack a recovery or the removal of a hub. That happens if the former home or the
+/// removed hub has made later changes.
 pub(super) fn is_news(record: &Record, version: i64) -> bool {
     let may_outrank = record.recovery.is_some() || !record.removal_ids.is_empty();
     record.version > version || may_outrank && version != record.version

@@ -1,4 +1,10 @@
-//! The duty of one etcd member. It runs on the members' thread, and may block.
+//! The I/O of the duty that keeps one managed etcd member running and in its cluster.
+//!
+//! [`Member`] examines the etcd process, the member's files and the cluster's other members, and passes those facts to
+//! `plan.rs`. It then performs the step: it starts or stops etcd, changes the cluster's member list, or replaces the data
+//! directory. It also publishes the member's state for the other duties.
+//!
+//! This duty runs on the thread that is reserved for the members, so it may block on the disk.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -33,9 +39,9 @@ pub(crate) struct Member {
     kind: Kind,
     planner: Planner,
     running: Option<Running>,
-    /// When the planner has last stopped the process.
+    /// When a step of the plan has last stopped the process.
     stopped: Option<Instant>,
-    /// Keeps the writes of clients away from the member until it votes again.
+    /// Keeps the writes of clients away from the member during a restart, until the member votes again.
     restart: Option<DropGuard>,
     configs: watch::Receiver<Members>,
     requests: watch::Receiver<Option<ReplacementRequest>>,
@@ -64,16 +70,18 @@ impl Duty for Member {
 
     async fn observe(&mut self) -> Result<Facts> {
         let config = self.configs.borrow_and_update().get(self.kind).cloned();
-        let replacement = (self.requests.borrow_and_update().as_ref())
-            .filter(|_| self.kind == Kind::Site)
-            .map(|request| request.replacement.clone());
+        let replacement = match &*self.requests.borrow_and_update() {
+            Some(request) if self.kind == Kind::Site => Some(request.replacement.clone()),
+            Some(_) | None => None,
+        };
         let etcd = self.driver.etcd.clone();
         let process = match (&mut self.running, &config) {
             (None, _) => ProcessState::Stopped,
             (Some(running), Some(config)) if running.config.launch != config.launch => {
                 ProcessState::Outdated
             }
-            // A thief that makes etcd reject this node must not keep its connections that way.
+            // The member must restart, which closes the connections of a removed machine. Ignore errors here: a thief must
+            // not be able to prevent the restart by making etcd reject this node's calls.
             (Some(running), Some(config))
                 if running.config.restart_version != config.restart_version =>
             {
@@ -97,7 +105,7 @@ impl Duty for Member {
             must_restart = self
                 .running
                 .iter()
-                .any(|it| it.config.restart_version != config.restart_version);
+                .any(|running| running.config.restart_version != config.restart_version);
             if self.running.is_none() {
                 etcd.prepare(&config.launch).await?;
             }
@@ -141,15 +149,17 @@ impl Duty for Member {
         self.publish(|state| {
             state.is_restoring = facts.files.permit == Some(Origin::Restored);
             state.needs_snapshot = self.planner.needs_snapshot();
-            state.lacks_peers_since = facts
-                .lacks_peers()
-                .then(|| state.lacks_peers_since.unwrap_or(now));
+            state.lacks_peers_since = if facts.lacks_peers() {
+                state.lacks_peers_since.or(Some(now))
+            } else {
+                None
+            };
         });
         next
     }
 
     async fn perform(&mut self, step: Step, facts: &Facts) -> Result<()> {
-        // A member that leaves has only the settings with which it was started.
+        // A member that leaves its cluster is no longer configured, so use the settings with which it was started.
         let config =
             (facts.config.as_ref()).or(self.running.as_ref().map(|running| &running.config));
         let config = &config.context("it is not configured")?.clone();
@@ -159,7 +169,8 @@ impl Duty for Member {
         match step {
             Step::FinishReplacement => files.finish_replacement(),
             Step::FoundFromOwnData => {
-                // This cancels a restore, which may have failed for lack of room.
+                // Delete the database of an unfinished restore, which this step cancels. That restore may have failed for
+                // lack of disk space.
                 files.remove(RESTORED)?;
                 self.found(launch, &files.database(DATA), Aside::BeforeRecovery)
                     .await
@@ -168,7 +179,7 @@ impl Duty for Member {
                 let best = files
                     .best_database(&*etcd)
                     .context("it has no readable data")?;
-                // Data that cannot be read now may have more.
+                // Keep the replaced data for an operator. It cannot be read now, but may contain later writes.
                 self.found(launch, &best.path, Aside::Kept).await
             }
             Step::FoundFromRestored => {
@@ -266,7 +277,7 @@ impl Duty for Member {
 }
 
 impl Member {
-    /// What may have caused the member's current problem.
+    /// Returns the likely cause of the member's current problem.
     fn origin(&self) -> Option<ProblemOrigin> {
         let state = *self.driver.members.state(self.kind).borrow();
         let config = self.configs.borrow().get(self.kind)?.clone();
@@ -275,7 +286,7 @@ impl Member {
             && state.lacks_peers_since.is_some()
             && !config.others.is_empty();
         match self.kind {
-            // The problem is one of maintenance, unless the disk explains it.
+            // The member votes, so the problem concerns only maintenance and has no separate cause, unless the disk is slow.
             _ if state.is_voting && !self.driver.has_slow_disk() => None,
             Kind::Arbiter => Some(ProblemOrigin::Arbiter),
             Kind::Site if waits_for_others => {
@@ -313,7 +324,7 @@ impl Member {
         }
     }
 
-    /// Returns whether etcd was running, and has ended in order.
+    /// Stops the process. Returns whether etcd was running, and has shut down cleanly.
     pub(crate) async fn stop(&mut self, limit: Duration) -> bool {
         match self.running.take().map(|running| running.process) {
             Some(mut process) => process.stop(limit).await,
@@ -321,7 +332,7 @@ impl Member {
         }
     }
 
-    /// Lets the hub finish the writes that a working member of the site would otherwise drop when it stops.
+    /// Before a working member of the site stops, lets the hub finish the writes in flight. The member would otherwise drop them.
     async fn prepare_restart(&mut self, facts: &Facts) {
         let is_serving =
             matches!(facts.process, ProcessState::Voting(..)) && facts.config.is_some();
@@ -341,7 +352,8 @@ impl Member {
             Kind::Arbiter => record.arbiter().collect(),
         };
         self.driver.with_reports(|reports, at| {
-            let runs = |one: &Machine| reports.is_running(one, at.now) || one.key == me.key;
+            let runs =
+                |machine: &Machine| reports.is_running(machine, at.now) || machine.key == me.key;
             machines.into_iter().all(runs)
         })
     }
@@ -377,7 +389,8 @@ impl Member {
         let is_orderly = self.stop(STOP_TIMEOUT).await;
         if let Some(saved) = replacement.last {
             files.save_others(&[])?;
-            // Only the stopped member's file proves that nothing was written after the lost revisions were saved.
+            // Check the database after the stop. Only the stopped member's file proves that nothing was written after the
+            // lost revisions were saved.
             ensure!(
                 is_orderly && self.driver.etcd.revision(&files.database(DATA)) == Some(saved),
                 "etcd did not stop at revision {saved}"
@@ -420,16 +433,19 @@ impl Member {
             }
             state.is_running = running.is_some();
             state.is_voting = matches!(process, ProcessState::Voting(..));
-            // A command that waits for the restart returns to a cluster that works again.
+            // Report a restart as done only when the member votes again, or after the time for an election. A command that
+            // waits for the restart then returns when the cluster works again.
             let is_starting =
                 !state.is_voting && self.stopped.is_some_and(|at| at.elapsed() < ELECTION_TIME);
-            if let Some(config) = running.or(configured).filter(|_| !is_starting) {
+            if !is_starting && let Some(config) = running.or(configured) {
                 state.restart_version = config.restart_version;
             }
             state.has_ended =
                 matches!(process, ProcessState::Ended(_)) || state.has_ended && !state.is_voting;
         });
-        if let Some(hub) = self.driver.hub.get().filter(|_| self.kind == Kind::Site) {
+        if self.kind == Kind::Site
+            && let Some(hub) = self.driver.hub.get()
+        {
             match (running, process) {
                 (Some(config), ProcessState::Voting(view, _)) => {
                     hub.observe_members(Some((&config.access(), view)))
@@ -493,7 +509,7 @@ impl Running {
     }
 }
 
-/// Returns those of the members at `addresses` that are part of a quorum of the configured generation.
+/// Asks the members at `addresses`, and returns the members that are part of a quorum of the configured generation.
 async fn survey(
     etcd: &dyn Etcd,
     config: &MemberConfig,
@@ -506,8 +522,8 @@ async fn survey(
             .view()
             .await
             .ok()?;
-        view.is_of(config.launch.generation)
-            .then_some((address, view))
+        let is_current = view.is_of(config.launch.generation);
+        is_current.then_some((address, view))
     });
     join_all(probes).await.into_iter().flatten().collect()
 }

@@ -1,6 +1,7 @@
-//! Decides when a member of the arbiter gives its leadership away.
+//! Decides when a member of the arbiter (the etcd cluster that grants the home its lease) gives its Raft leadership away.
 //!
-//! A leader with a slow disk delays every request to the arbiter. A follower delays none while the other two work.
+//! A leader with a slow disk delays every request to the arbiter. A follower with a slow disk delays no request while the
+//! other two members work. So a member hands its leadership over while its disk is slow.
 
 use std::time::Duration;
 
@@ -9,11 +10,11 @@ use tokio::time::Instant;
 /// How often a member with a slow disk checks whether it is the leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The disks of the others may be slow too, so the pause after a hand-over doubles for as long as this disk stays slow.
+/// The pause after a hand-over. It doubles for as long as this disk stays slow, because the other members' disks may be slow too.
 const PAUSE_MIN: Duration = Duration::from_secs(15);
 const PAUSE_MAX: Duration = Duration::from_secs(240);
 
-/// What has happened since the disk became slow.
+/// The attempts to hand over since the disk became slow.
 #[derive(Default)]
 pub(super) struct HandOvers {
     due: Option<Instant>,
@@ -22,12 +23,12 @@ pub(super) struct HandOvers {
 }
 
 impl HandOvers {
-    /// Returns which of the `others` is to become the leader now, if this member is.
+    /// Returns which of the `others` should become the leader now, in case this member is the leader.
     pub(super) fn successor(&mut self, is_slow: bool, others: &[u64], now: Instant) -> Option<u64> {
         if !is_slow {
             *self = Self::default();
         }
-        // With two voters, every request needs both disks.
+        // With only two voters a hand-over gains nothing, because every request needs both disks.
         if !is_slow || others.len() < 2 || self.due > Some(now) {
             return None;
         }

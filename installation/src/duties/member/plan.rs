@@ -1,4 +1,21 @@
-//! Decides the member's next step.
+//! Decides the next step for one managed etcd member. It does no I/O.
+//!
+//! For a stopped member, the first rule that applies decides:
+//!
+//! 1. An interrupted replacement of the data directory is finished.
+//! 2. If the other members have a quorum, the member resumes if they list it and its data is usable. Otherwise it sets its
+//!    data aside, and joins them as a learner.
+//! 3. If the member has a *permit* (a file that allows it to found a cluster once), it founds the cluster.
+//! 4. A member with data resumes. A member without data waits.
+//!
+//! A running learner is promoted. A running voter removes the members of removed machines, and restarts in its turn after
+//! an upgrade or a revocation. A member that is no longer configured leaves its cluster and stops.
+//!
+//! A cluster has a *generation*, which changes when a recovery replaces the cluster. These things must never happen:
+//!
+//! - A member starts an empty cluster without a permit.
+//! - A member runs with the data or the peers of another generation.
+//! - Data that may be the last copy of a write is set aside without being kept for an operator.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -17,32 +34,35 @@ use crate::etcd::{
     split_name,
 };
 
-/// A member that is removed from a cluster that goes on to exist waits this long, so that a repair or its machine's
-/// removal can finish.
+/// How long a member waits before it joins again a cluster from which it was removed. The wait lets a repair, or the
+/// removal of the member's machine, finish.
 const REJOIN_DELAY: Duration = Duration::from_secs(60);
 
-/// etcd refuses changes of its members for 5 s after one has connected.
+/// How long the removal of a member is retried. etcd refuses changes of its members for 5 s after a member has connected.
 pub(crate) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A learner that never catches up blocks all others. Enough to receive 8 GiB at 15 MB/s.
+/// A learner is removed after this time, because a learner that never catches up keeps all other members from joining. The
+/// time is enough to receive 8 GiB at 15 MB/s.
 pub(crate) const LEARNER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Enough to hand over the leadership. etcd would then wait 7 s for the hub's watches, and the home would fail over.
+/// How long etcd gets to stop for a restart, which is enough to hand over its leadership. With more time, etcd would wait 7
+/// s for the hub's watches, and the home would fail over.
 pub(crate) const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longer than a normal start or join. Until then, a wait is no reason to advise a command.
+/// How long a member waits before its problem includes advice for the operator. This is longer than a normal start or join.
 const ADVICE_DELAY: Duration = Duration::from_secs(20);
 
 /// Time for a member to start, and for its cluster to elect a leader.
 pub(crate) const ELECTION_TIME: Duration = Duration::from_secs(10);
 
-/// The time between the turns of two members that must restart. Each checks the others twice in it.
+/// The time between the turns of two members that must restart. Each member checks the others twice in that time.
 const TURN_TIME: Duration = Duration::from_secs(4);
 
-/// A member then restarts even if that costs the quorum, because a removed machine may still be connected to it.
+/// After this time, a member that must restart does so even if that costs the quorum, because a removed machine may still
+/// be connected to it.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many times in a row etcd must report damaged files.
+/// How many times in a row etcd must exit with damaged files before the data counts as unusable.
 const DAMAGED_EXITS: u32 = 2;
 
 pub(crate) struct Facts {
@@ -50,22 +70,23 @@ pub(crate) struct Facts {
     pub(crate) config: Option<MemberConfig>,
     pub(crate) files: Contents,
     pub(crate) process: ProcessState,
-    /// The other members that are part of a quorum of the configured generation. Not asked while this one is, too,
-    /// unless it must restart.
+    /// The other members that are part of a quorum of the configured generation. They are not asked while this member
+    /// votes, unless it must restart.
     pub(crate) quorum: Vec<(HostPort, View)>,
-    /// Whether it has run since before the removal of a machine, or with a replaced root.
+    /// Whether the member has been running since before the removal of a machine, or since before etcd's root was replaced.
     pub(crate) must_restart: bool,
-    /// Whether it is no longer configured, and a quorum of the others no longer lists it. etcd may not notice that.
+    /// Whether the member is no longer configured, and a quorum of the other members no longer lists it. etcd itself may
+    /// not notice that.
     pub(crate) is_removed: bool,
-    /// What a repair has prepared.
+    /// The new data directory that a repair has prepared.
     pub(crate) replacement: Option<Replacement>,
-    /// Whether the nodes of all machines of the cluster are known to run. A witness never knows that.
+    /// Whether the nodes of all machines of the cluster are known to run. A witness receives no reports, so it cannot know that.
     pub(crate) all_machines_run: bool,
     pub(crate) has_slow_disk: bool,
 }
 
 impl Facts {
-    /// Whether the member can do nothing until members that it has last seen return.
+    /// Whether the member can do nothing until the other members of its last known cluster return.
     pub(crate) fn lacks_peers(&self) -> bool {
         let is_voting = matches!(self.process, ProcessState::Voting(..));
         !is_voting
@@ -91,16 +112,16 @@ impl Facts {
 pub(crate) enum ProcessState {
     Stopped,
     Ended(Exit),
-    /// It runs with other settings than the configured ones.
+    /// The process runs with other settings than the configured settings.
     Outdated,
-    /// It runs, but does not respond. A member that has started without a quorum is like that.
+    /// The process runs, but does not respond. This is also the state of a member that has started without a quorum.
     Silent,
-    /// It responds, but is a learner or has no quorum.
+    /// The process responds, but is a learner or has no quorum.
     Waiting,
     Voting(View, Program),
 }
 
-/// The installed etcd, compared with the running one.
+/// The installed etcd program, compared with the running program.
 pub(crate) enum Program {
     Unchanged,
     Unusable(String),
@@ -115,13 +136,13 @@ pub(crate) struct Upgrade {
     pub(crate) members: BTreeMap<u64, Status>,
 }
 
-/// A data directory with which the member founds its site's next cluster. The other members then join that.
+/// A data directory with which the member founds its site's next cluster. The other members then join that cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Replacement {
     pub(crate) data: PathBuf,
-    /// The member for which it was made.
+    /// The settings of the member for which the data directory was made.
     pub(crate) launch: Launch,
-    /// The revision at which the old cluster must end. `None` if the member's data must be unusable.
+    /// The revision at which the old cluster must end. `None` if the replacement is for a member whose data is unusable.
     pub(crate) last: Option<Revision>,
     /// Whether the old data may have the last copy of an acknowledged write.
     pub(crate) keep: bool,
@@ -131,20 +152,20 @@ pub(crate) struct Replacement {
 #[derive(Debug)]
 pub(crate) enum Step {
     FinishReplacement,
-    /// Makes the stopped member's database that of a new cluster.
+    /// Founds a new cluster from the stopped member's own database.
     FoundFromOwnData,
     FoundFromSetAside,
     FoundFromRestored,
     StartEmpty,
     Resume,
-    /// Sets the data aside, replaces this machine's entry in the member list with a learner, and starts that.
+    /// Sets the data aside, replaces this machine's entry in the member list with a learner, and starts the learner.
     Join {
         via: HostPort,
         old_entry: Option<u64>,
         others: Vec<HostPort>,
         keep: bool,
     },
-    /// With authentication only the leader can promote, so each of `via` is tried.
+    /// Promotes the learner `id` to a voter. With authentication only the leader can promote, so each address in `via` is tried.
     Promote {
         id: u64,
         via: Vec<HostPort>,
@@ -152,12 +173,12 @@ pub(crate) enum Step {
     DropPermit,
     SaveOthers(Vec<HostPort>),
     SetPeerUrl(u64),
-    /// Removes the first of these members that etcd lets go. It refuses a removal that would end its quorum.
+    /// Removes the first of these members whose removal etcd accepts. etcd refuses a removal that would end its quorum.
     RemoveAny(Vec<MemberInfo>),
-    /// Makes the voter with this id the leader, if this member is.
+    /// Makes the voter with this id the leader, if this member is the leader.
     HandOverLeadership(u64),
     Stop(Duration),
-    /// Stops a voter, and resumes it without waiting for the others, which may be restarting too.
+    /// Stops a voter, and resumes it without waiting for the other members, which may be restarting too.
     Restart,
     Replace(Box<Replacement>),
     RejectReplacement(&'static str),
@@ -167,19 +188,19 @@ pub(crate) enum Step {
 pub(crate) struct Planner {
     /// The cluster in which this member last had a quorum, and when.
     last_seen: Option<(u64, Instant)>,
-    /// When it has last asked to become a voter.
+    /// When the member has last asked to become a voter.
     last_promotion: Option<Instant>,
     damaged_exits: u32,
-    /// A learner, and since when it is one.
+    /// The cluster's current learner, and since when it has been a learner.
     learner: Option<(u64, Instant)>,
     needs_snapshot: bool,
     /// Since when the member has not been a voter in a quorum.
     waiting_since: Option<Instant>,
-    /// Since when it must restart.
+    /// Since when the member has had to restart.
     due_since: Option<Instant>,
-    /// Since when all other voters have worked while that is so.
+    /// While the member has to restart: since when all other voters have worked.
     complete_since: Option<Instant>,
-    /// Since when another voter has not worked while that is so.
+    /// While the member has to restart: since when some other voter has not worked.
     incomplete_since: Option<Instant>,
     hand_overs: HandOvers,
 }
@@ -215,7 +236,11 @@ impl Planner {
             return self.leave(facts, now);
         };
         let is_waiting = !matches!(facts.process, ProcessState::Voting(..));
-        self.waiting_since = is_waiting.then(|| self.waiting_since.unwrap_or(now));
+        self.waiting_since = if is_waiting {
+            self.waiting_since.or(Some(now))
+        } else {
+            None
+        };
         if let ProcessState::Ended(exit) = &facts.process {
             self.damaged_exits = if exit.is_damaged {
                 self.damaged_exits + 1
@@ -266,7 +291,8 @@ impl Planner {
         self.hand_overs.record(now);
     }
 
-    /// Only the arbiter's leader moves here. The hub moves that of a site's cluster, because it has to pause writes for that.
+    /// Hands the arbiter's leadership over if this machine's disk is slow. The leadership of a site's cluster is moved by
+    /// the hub instead, because the hub has to pause writes for that.
     fn hand_over(
         &mut self,
         config: &MemberConfig,
@@ -274,43 +300,51 @@ impl Planner {
         view: &View,
         now: Instant,
     ) -> Option<Step> {
-        let others = view.voters().filter(|one| one.id != view.member_id);
-        let others: Vec<_> = others.map(|one| one.id).collect();
+        let others = view.voters().filter(|voter| voter.id != view.member_id);
+        let others: Vec<_> = others.map(|voter| voter.id).collect();
         let is_slow = config.launch.kind == Kind::Arbiter && facts.has_slow_disk;
         (self.hand_overs.successor(is_slow, &others, now)).map(Step::HandOverLeadership)
     }
 
-    /// Whether a member that must restart does so now. Voters go in the order of their ids.
+    /// Whether a member that must restart does so now. Voters restart in the order of their ids, each while all other voters work.
     fn has_turn(&mut self, config: &MemberConfig, facts: &Facts, now: Instant) -> bool {
         planted!(KeepsConnectionsOfARemovedMachine, return false);
         let complete_since = self.complete_since.take().unwrap_or(now);
         let incomplete_since = self.incomplete_since.take().unwrap_or(now);
-        self.due_since = facts.must_restart.then(|| self.due_since.unwrap_or(now));
+        self.due_since = if facts.must_restart {
+            self.due_since.or(Some(now))
+        } else {
+            None
+        };
         match (self.due_since, &facts.process) {
             (None, _) => false,
             (Some(since), _) if now - since > TURN_TIMEOUT => true,
             (_, ProcessState::Voting(view, _))
-                if view.members.iter().any(|one| is_removed(one, config)) =>
+                if view.members.iter().any(|member| is_removed(member, config)) =>
             {
                 false
             }
-            // Two members have no quorum during either restart.
+            // With fewer than three voters, either restart costs the quorum, so there is nothing to wait for.
             (_, ProcessState::Voting(view, _)) if view.voters().count() < 3 => true,
             (_, ProcessState::Voting(view, _)) => {
                 planted!(RestartsAllMembersAtOnce, return true);
                 let works = |id| {
                     id == view.member_id
-                        || facts.quorum.iter().any(|(_, other)| other.member_id == id)
+                        || facts
+                            .quorum
+                            .iter()
+                            .any(|(_, peer_view)| peer_view.member_id == id)
                 };
-                if !view.voters().all(|one| works(one.id)) {
+                if !view.voters().all(|voter| works(voter.id)) {
                     self.incomplete_since = Some(incomplete_since);
-                    // A member of the arbiter has almost no data, so a longer absence is no restart. Writes only wait
-                    // while the arbiter has no quorum.
+                    // Wait for the other voter, which may be restarting. But a member of the arbiter has almost no data,
+                    // so a longer absence is not a restart. The arbiter's member then goes ahead: writes only wait while
+                    // the arbiter has no quorum.
                     return config.launch.kind == Kind::Arbiter
                         && now - incomplete_since > ELECTION_TIME;
                 }
                 self.complete_since = Some(complete_since);
-                let earlier = view.voters().filter(|one| one.id < view.member_id);
+                let earlier = view.voters().filter(|voter| voter.id < view.member_id);
                 let delay: Duration = earlier.map(|_| TURN_TIME).sum();
                 now - complete_since >= delay
             }
@@ -356,7 +390,7 @@ impl Planner {
         };
         self.needs_snapshot = launch.kind == Kind::Site && !is_usable && may_found;
         match launch.kind {
-            // The files may only have seemed damaged.
+            // Try the data again, because the files may only have seemed damaged.
             _ if has_data => Next::Do(Step::Resume),
             Kind::Site if may_found => {
                 Next::wait("it has no data, and waits for a snapshot of the home")
@@ -407,6 +441,8 @@ impl Planner {
         Next::Wait(self.describe(problem, &advice, now))
     }
 
+    /// Returns the next routine step of a voter: saving the other members' addresses, correcting its own peer URL, or
+    /// removing an unwanted member.
     fn maintain(
         &mut self,
         config: &MemberConfig,
@@ -438,12 +474,15 @@ impl Planner {
             is_removed(member, config) || self.learner.is_some_and(is_abandoned)
         };
         let unwanted: Vec<_> = view.members.iter().filter(is_unwanted).cloned().collect();
-        (!unwanted.is_empty()).then_some(Step::RemoveAny(unwanted))
+        if unwanted.is_empty() {
+            return None;
+        }
+        Some(Step::RemoveAny(unwanted))
     }
 
     /// Removes a member that is no longer configured from its cluster, and stops it. Its files stay.
     fn leave(&mut self, facts: &Facts, now: Instant) -> Next<Step> {
-        // A member may have become a voter just as its machine was removed.
+        // Count a request for promotion like a vote, because a member may have become a voter just as its machine was removed.
         let last_vote = self.last_seen.map(|(_, at)| at).max(self.last_promotion);
         let has_time = last_vote.is_some_and(|at| now - at < REMOVAL_TIMEOUT);
         match &facts.process {
@@ -452,7 +491,10 @@ impl Planner {
                 Next::Idle
             }
             ProcessState::Voting(view, _) if has_time && view.members.len() > 1 => {
-                let own = view.members.iter().filter(|one| one.id == view.member_id);
+                let own = view
+                    .members
+                    .iter()
+                    .filter(|member| member.id == view.member_id);
                 Next::Do(Step::RemoveAny(own.cloned().collect()))
             }
             ProcessState::Silent | ProcessState::Waiting if has_time && !facts.is_removed => {
@@ -465,8 +507,10 @@ impl Planner {
         }
     }
 
-    /// Ends the old cluster, so that no other member can continue it. Of two members that try this at once, etcd
-    /// removes one first, and that one can do nothing more. Returns `None` while the member has no quorum for it.
+    /// Decides the next step of a repair that replaces the member's data. Returns `None` while the member has no quorum for that.
+    ///
+    /// The member first removes all other members, so that they cannot continue the old cluster. If two members try this at
+    /// once, etcd orders the removals, and the member that is removed first can do nothing more.
     fn replace(
         &self,
         replacement: &Replacement,
@@ -490,7 +534,10 @@ impl Planner {
             }
             (ProcessState::Voting(view, _), Some(_)) => {
                 planted!(LeavesTheOldCluster, return Some(Next::Do(replace)));
-                let others = view.members.iter().filter(|one| one.id != view.member_id);
+                let others = view
+                    .members
+                    .iter()
+                    .filter(|member| member.id != view.member_id);
                 Step::RemoveAny(others.cloned().collect())
             }
             (_, Some(_)) => return None,
@@ -500,7 +547,7 @@ impl Planner {
 }
 
 fn is_removed(member: &MemberInfo, config: &MemberConfig) -> bool {
-    // A member that has never started has no name.
+    // Also compare the peer URLs, because a member that has never started has no name.
     let name = split_name(&member.name).0;
     config
         .removed
@@ -508,21 +555,23 @@ fn is_removed(member: &MemberInfo, config: &MemberConfig) -> bool {
         .any(|old| old == name || member.peer_urls.contains(old))
 }
 
-/// Whether `others` working voters are a quorum after the removal of one more voter, but not before.
+/// Whether removing one more voter needs that voter's own vote: the `others` working voters are a quorum after the removal,
+/// but not before.
 pub(crate) fn needs_vote_to_remove(view: &View, others: usize) -> bool {
     others * 2 == view.voters().count()
 }
 
-/// The other members' client ports: those configured, and those last seen in the cluster.
+/// Returns the other members' client addresses: the configured addresses, and the addresses that were last seen in the cluster.
 pub(crate) fn known_others(config: &MemberConfig, files: &Contents) -> Vec<HostPort> {
     let mut all = files.others.clone();
     all.retain(|known| !config.others.contains(known));
     all.extend_from_slice(&config.others);
-    all.retain(|other| *other != config.launch.client);
+    all.retain(|address| *address != config.launch.client);
     all
 }
 
-/// The data of a member that had no peers, or that a recovery has left out, may be in no other member.
+/// Whether no other member may have this member's data. That is the case if the member had no peers, or if a recovery has
+/// left it out.
 fn may_be_last_copy(files: &Contents, launch: &Launch) -> bool {
     planted!(DiscardsDataThatWasLeftOut, return false);
     files.others.is_empty() || files.generation != launch.generation
@@ -530,10 +579,11 @@ fn may_be_last_copy(files: &Contents, launch: &Launch) -> bool {
 
 fn others_in(view: &View, launch: &Launch) -> Vec<HostPort> {
     let all = view.members.iter().filter_map(client_address);
-    all.filter(|other| *other != launch.client).collect()
+    all.filter(|address| *address != launch.client).collect()
 }
 
-/// Members restart in the order of their ids, each while all others are healthy.
+/// Decides whether the member restarts now for a new version of etcd. Members restart in the order of their ids, each while
+/// all other members are healthy.
 fn restart_for(Upgrade { from, to, members }: &Upgrade, view: &View) -> Next<Step> {
     let distance = minor(to)
         .zip(minor(from))

@@ -1,4 +1,6 @@
-//! What the duties of the two members share with the other duties.
+//! The state of this machine's two managed etcd members (one of the site, one of the arbiter), as the other duties see it.
+//!
+//! The other duties write the members' configuration and a repair's request here. The members' duties write their state.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use tokio::{
 use super::plan::Replacement;
 use crate::etcd::{Kind, MemberOptions, Members, metrics::Scraper, sync_probe::SyncProbe};
 
-/// This machine's etcd members: how they should run, and how they are doing.
+/// This machine's etcd members: how they should run, and their current state.
 pub(crate) struct LocalMembers {
     pub(crate) options: MemberOptions,
     /// The configurations that follow from the record and the options.
@@ -23,22 +25,22 @@ pub(crate) struct LocalMembers {
     scraper: Scraper,
 }
 
-/// What the other duties need to know about a member.
+/// The state of one member.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MemberState {
-    /// The generation in which it runs or may be starting. `None` if it is neither running nor configured.
+    /// The generation of the cluster in which the member runs or may be starting. `None` if it is neither running nor configured.
     pub(crate) generation: Option<i64>,
-    /// The [`Record::restart_version`] with which it has started.
+    /// The [`Record::restart_version`] with which the member has started.
     pub(crate) restart_version: i64,
     pub(crate) is_running: bool,
     pub(crate) is_voting: bool,
-    /// Whether its process has ended by itself since it last had a quorum.
+    /// Whether the member's process has ended by itself since the member last had a quorum.
     pub(crate) has_ended: bool,
     pub(crate) needs_snapshot: bool,
     pub(crate) has_failed_to_found: bool,
-    /// Whether it has accepted a restored database, and does not use it yet.
+    /// Whether the member has accepted a restored database, and does not use that database yet.
     pub(crate) is_restoring: bool,
-    /// Since when it has waited for other members to form a quorum.
+    /// Since when the member has waited for other members to form a quorum.
     pub(crate) lacks_peers_since: Option<Instant>,
 }
 

@@ -1,4 +1,8 @@
-//! The machine's health, on which `/readyz` and the rollout of settings depend, and the duty of detecting an outage.
+//! Reports the machine's health for `/readyz` and for the rollout of settings, and probes the other machines after a start.
+//!
+//! [`Readiness`] combines the health of the node with that of its etcd members. [`OutageWatch`] is the duty that finds out
+//! whether the machine has started during an outage of the whole site or home. Such a machine counts as ready, so that an
+//! upgrade with a fix can continue. `plan.rs` has the rules.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -46,10 +50,10 @@ pub(crate) async fn watch_outage(driver: Arc<Driver>, node: Arc<dyn LocalNode>) 
         };
         let watch = async {
             sleep(CHECK_INTERVAL).await;
-            // No step of this duty can fail, and its plan never ends it.
+            // Ignore the result: no step of this duty can fail, and its plan never ends it.
             let _ = complete(&mut duty).await;
         };
-        // The probes of silent machines take seconds, so the health is checked beside them.
+        // Check the health concurrently, because the probes of silent machines take seconds.
         let is_healthy = async {
             while driver.readiness.health(node.health()) != Health::Good {
                 sleep(CHECK_INTERVAL / 5).await;
@@ -92,7 +96,7 @@ impl Readiness {
         self.condition(node).health()
     }
 
-    /// Makes the machine unready for good.
+    /// Makes the machine report that it is not ready from now on.
     pub(crate) fn begin_stop(&self) {
         self.state.lock().is_stopping = true;
     }
@@ -131,16 +135,16 @@ impl Duty for OutageWatch {
         let hub = driver.hub.get();
         let is_hub = hub.is_some();
         let mut probes = Vec::new();
-        for other in record.started() {
-            if other.key != local.me.key && other.role != Role::Gateway {
+        for machine in record.started() {
+            if machine.key != local.me.key && machine.role != Role::Gateway {
                 probes.push(async move {
-                    let outlook = if is_hub && other.role == Role::Site {
-                        local.outlook_of(other).await
+                    let outlook = if is_hub && machine.role == Role::Site {
+                        local.outlook_of(machine).await
                     } else {
                         None
                     };
-                    let is_reachable = outlook.is_some() || local.is_reachable(other).await;
-                    (is_reachable.then(|| other.key.clone()), outlook)
+                    let is_reachable = outlook.is_some() || local.is_reachable(machine).await;
+                    (is_reachable.then(|| machine.key.clone()), outlook)
                 });
             }
         }

@@ -1,4 +1,14 @@
-//! Decides whether the machine has started during an outage, and whether it gets clients while it is not ready.
+//! Decides whether the machine is ready, and whether it gets clients while it is not ready. It does no I/O.
+//!
+//! *Ready* means that the next machine of a rolling restart may be stopped. A healthy machine is ready. A machine that has
+//! started during an outage is ready too, because the first machine with a fix could otherwise never let the upgrade
+//! continue. The [`Planner`] declares an outage when all of the following have held for some seconds:
+//!
+//! - This machine's own processes run.
+//! - What the machine lacks is a quorum or a working home.
+//! - A majority of the machines concerned respond or refuse connections, and none of them has what this machine lacks.
+//!
+//! Silence must never count as evidence of an outage, because silent machines may be working behind a partition.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,17 +21,17 @@ use crate::{
     record::{Machine, Record, Role},
 };
 
-/// How long a machine waits before it takes a lack of quorum for an outage. Longer than an election or a failover.
+/// How long the facts must show an outage before it counts. This is longer than an election or a failover.
 const OUTAGE_DELAY: Duration = Duration::from_secs(8);
 
-/// How one of the machine's etcd members is doing.
+/// The health of one of the machine's etcd members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MemberHealth {
-    /// It is a voter in a quorum, or the machine has no such member.
+    /// The member is a voter in a quorum, or the machine has no such member.
     Good,
-    /// It runs, and no other member that it reaches has a quorum.
+    /// The member runs, but no member that it reaches has a quorum.
     LacksPeers,
-    /// It does not run, or has to catch up with the others.
+    /// The member does not run, or has to catch up with the other members.
     Behind,
 }
 
@@ -37,7 +47,7 @@ impl MemberHealth {
     }
 }
 
-/// How the parts of the machine are doing.
+/// The health of each part of the machine.
 pub(crate) struct Condition {
     /// The node's health, apart from its members.
     pub(crate) node: Health,
@@ -55,7 +65,7 @@ impl Condition {
         } else {
             Health::Good
         };
-        // A member that is down is the likely cause of the node's problem.
+        // If both are down, report the member, which is the likely cause of the node's problem.
         match (of_members, self.node.clone()) {
             (cause @ Health::Down(_), Health::Down(_)) => cause,
             (of_members, node) => of_members.max(node),
@@ -113,10 +123,10 @@ impl State {
     }
 }
 
-/// Whether an outage can excuse the machine `me`, which has just started.
+/// Whether the machine `me`, which has just started, may report that it is ready because of an outage.
 ///
-/// No other machine waits for a gateway, and a new gateway would replace one that still has a replica. A machine that
-/// has just joined is not part of an upgrade either.
+/// A gateway may not: no other machine waits for it, and a new gateway would replace a gateway that still has a replica. A
+/// machine that has just joined may not either, because it is not part of an upgrade.
 pub(crate) fn watches_for_outage(me: &Machine) -> bool {
     me.role != Role::Gateway && me.state.has_started
 }
@@ -174,14 +184,14 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    /// Whether this machine does all that it can, and what it lacks is known to be missing on the others too.
+    /// Whether this machine's own processes work, and the other machines are known to lack the same thing as this machine.
     fn is_outage(&self) -> bool {
         let region = &self.me.region;
         for (kind, member) in [(Kind::Site, self.site), (Kind::Arbiter, self.arbiter)] {
             let is_excused = match member {
                 MemberHealth::Good => true,
                 MemberHealth::LacksPeers => {
-                    self.reaches_majority(|one| one.is_member(kind, region))
+                    self.reaches_majority(|machine| machine.is_member(kind, region))
                 }
                 MemberHealth::Behind => false,
             };
@@ -192,9 +202,9 @@ impl Facts {
         match self.node {
             Health::Broken(_) => false,
             Health::Good => true,
-            // A hub can do nothing without its cluster.
+            // The node's problem follows from the missing quorum, because a hub can do nothing without its cluster.
             _ if self.site == MemberHealth::LacksPeers => true,
-            // The mirror runs on the elected hub.
+            // Only the elected hub runs the mirror, so this hub cannot be the cause of a degraded site.
             Health::Degraded(_) if !self.is_elected => true,
             Health::Degraded(_) | Health::Down(_) => self.is_home_down(),
         }
@@ -205,14 +215,18 @@ impl Facts {
         let hubs: Vec<_> = self.record.site(home).collect();
         !self.has_working_home
             && !self.reachable.is_empty()
-            && self.reaches_majority(|one| hubs.contains(&one))
+            && self.reaches_majority(|machine| hubs.contains(&machine))
     }
 
     fn reaches_majority(&self, selects: impl Fn(&Machine) -> bool) -> bool {
-        let all: Vec<_> = self.record.started().filter(|one| selects(one)).collect();
+        let all: Vec<_> = self
+            .record
+            .started()
+            .filter(|machine| selects(machine))
+            .collect();
         let is_reached =
-            |one: &Machine| one.key == self.me.key || self.reachable.contains(&one.key);
-        all.iter().filter(|one| is_reached(one)).count() * 2 > all.len()
+            |machine: &Machine| machine.key == self.me.key || self.reachable.contains(&machine.key);
+        all.iter().filter(|machine| is_reached(machine)).count() * 2 > all.len()
     }
 }
 
@@ -225,12 +239,12 @@ struct Unready {
 }
 
 impl Unready {
-    /// Whether it should get clients, although that also allows the next machine of its site to be stopped.
+    /// Whether the machine should get clients, although the same probe then also allows the next machine of its site to be stopped.
     fn gets_clients(&self) -> bool {
         match self.site {
             _ if matches!(self.node, Health::Broken(_)) => false,
             _ if self.is_whole_site && self.node.is_serving() => true,
-            // Without a home it still serves stale reads, and its region's catalog.
+            // Without a home, the machine still serves stale reads and its region's service catalog.
             MemberHealth::Good => self.was_ready,
             MemberHealth::LacksPeers => self.was_ready && self.node.is_serving(),
             MemberHealth::Behind => false,
@@ -251,10 +265,10 @@ mod tests {
             .enumerate()
         {
             let role = if index < 6 { Role::Site } else { Role::Witness };
-            let mut one = machine(region, &format!("m{index}"), role);
-            one.state.has_started = true;
-            one.state.in_arbiter = index % 3 == 0;
-            record.machines.push(one);
+            let mut new = machine(region, &format!("m{index}"), role);
+            new.state.has_started = true;
+            new.state.in_arbiter = index % 3 == 0;
+            record.machines.push(new);
         }
         Facts {
             me: record.machines[me].clone(),

@@ -1,4 +1,8 @@
-//! Performs an operator's [`Order`], and reports its progress.
+//! The I/O of `meridian recover` and `meridian restore`: performs an operator's [`Order`] on a hub, and reports its progress.
+//!
+//! `plan.rs` decides what the order does. This module asks the machines of all sites for their data, runs the checks, and
+//! stores the new record (the installation's list of machines). Storing the record commits the order: the other duties then
+//! finish it, even if the command is interrupted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,9 +40,9 @@ const INTERRUPTED: &str = "the command was interrupted";
 /// What the orders on one machine share.
 #[derive(Default)]
 pub(crate) struct Orders {
-    /// An order holds this lock until it is stored.
+    /// An order holds this lock until its record is stored, so that only one order decides at a time.
     deciding: Arc<Mutex<()>>,
-    /// Has one receiver for each order that makes this site the home, while the operator waits for it.
+    /// Counts the orders that are making this site the home. Each such order holds a receiver while the operator waits for it.
     takeovers: watch::Sender<()>,
 }
 
@@ -247,7 +251,8 @@ impl Recovery {
         }
     }
 
-    /// Fails if the disk or etcd's tool would fail later, when the home has already stopped.
+    /// Restores the database into a temporary directory as a trial. A failure of the disk or of etcd's tool then shows now,
+    /// and not after the home has stopped.
     async fn try_restore(&self, launch: &Launch) -> Result<()> {
         const TRIAL: &str = "trial";
         let driver = &self.machine.driver;
@@ -317,7 +322,8 @@ impl Recovery {
         let record = facts.recovered(origin, takeover)?;
         let epoch = record.recovery_epoch();
         if let Some(origin) = origin {
-            // A permit has no effect until the record names its generation.
+            // Grant the permit to found the new cluster before storing the record. The permit has no effect until the
+            // record names its generation.
             blocking(|| self.grant(origin, record.generation(Kind::Site, &local.me.region)))?;
         }
         if facts.shares_first(origin) {
@@ -346,7 +352,7 @@ impl Recovery {
     }
 
     async fn remind(&self, activity: &str) {
-        // A thief may have changed the hubs' password.
+        // Restore the hubs' etcd login if necessary. The order may be stuck because a thief has changed the password.
         let _ = self.machine.restore_login().await;
         let mut parts = vec![format!("still {activity}")];
         let problems = &self.machine.driver.problems;

@@ -1,4 +1,7 @@
-//! What an operator's command and the node send each other.
+//! The messages between the commands `meridian recover` and `meridian restore` and the node that performs them.
+//!
+//! The command sends an [`Order`], and receives lines of [`OrderProgress`]. It normally asks for a dry run first, shows the
+//! [`Proposal`] to the operator, and then sends that proposal back as a confirmation.
 
 use std::{fmt, str::FromStr};
 
@@ -6,13 +9,13 @@ use meridian_site::MoveProgress;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
-/// What an operator asks a node to do. Its text is the query of a URL.
+/// What an operator asks a node to do. As text, an order is the query of a URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
     /// Shows what [`Order::Recover`] would do.
     DryRun,
-    /// Ends a state that the installation does not leave by itself.
+    /// Ends a state that the installation does not leave by itself, such as a lost home without an arbiter.
     Recover,
     /// Like [`Order::Recover`], but only if a dry run would still propose this.
     Confirmed(Proposal),
@@ -20,7 +23,7 @@ pub enum Order {
     Restore,
 }
 
-/// What a dry run has found to do.
+/// The action that a dry run proposes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Proposal {
@@ -34,7 +37,7 @@ pub enum Proposal {
     Rebuild,
     /// An earlier command has started to make this site the home.
     AwaitTakeOver,
-    /// An earlier command has started to make it a standby.
+    /// An earlier command has started to make this site a standby.
     AwaitRebuild,
 }
 
@@ -44,13 +47,13 @@ pub struct OrderProgress {
     /// What the operator reads.
     #[serde(flatten)]
     pub progress: MoveProgress,
-    /// In the last line of a dry run that has found something to do.
+    /// The proposed action. It is set only in the last line of a dry run that has found something to do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposal: Option<Proposal>,
 }
 
 impl Proposal {
-    /// Describes it for the site in `region`.
+    /// Describes the proposal for the site in `region`.
     pub(super) fn summary(&self, region: &str) -> String {
         let change = match self {
             Self::TakeOver(left_out) if left_out.is_empty() => {

@@ -1,4 +1,21 @@
-//! Decides what an operator's order does, and when it is complete.
+//! Decides what `meridian recover` and `meridian restore` do, and when they are complete. It does no I/O.
+//!
+//! The operator's *order* runs on one machine, which first collects an *outlook* from each hub: which data that hub's site
+//! has, and whether the hub sees a working home. `choose` then picks the action:
+//!
+//! | situation | action |
+//! |---|---|
+//! | the operator restores a backup | this site becomes the home with the restored data |
+//! | no home works, and no machine that responds has better data | this site becomes the home, with a new cluster if it has no quorum |
+//! | the home works, but this standby cannot follow it | this site gets a new cluster with the home's data |
+//! | this site is the working home, but its arbiter is lost | the home gets a new arbiter |
+//! | anything else | the order is refused, or has nothing to do |
+//!
+//! The [`Planner`] shows the action, has its prerequisites checked, has the new record stored, and waits for the result.
+//!
+//! A recovery must never replace a working home unless the operator restores a backup, and never start from a worse copy
+//! than that of a machine which responds. Its epoch must be above every epoch that the unreachable machines may have
+//! started.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -15,15 +32,16 @@ use crate::{
     record::{Machine, Record, removal::Removal},
 };
 
-/// Longer than an automatic failover. A recovery that overtook one would lose the writes after it.
+/// How long an order waits for an automatic failover. A recovery that overtook a failover would lose the writes after that
+/// failover.
 const FAILOVER_WAIT: Duration = Duration::from_secs(16);
 
-/// Enough to copy and open a database of 8 GiB.
+/// How long a command waits for its goal. This is enough to copy and open a database of 8 GiB.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
 
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A recovery skips the epochs of about nine failovers that the machines which it cannot reach may have made.
+/// How many epochs a recovery skips. That covers about nine failovers, which the unreachable machines may have made.
 const UNSEEN_EPOCHS: u64 = 90_000;
 
 /// Why an order is refused, or has not finished.
@@ -71,7 +89,7 @@ pub(crate) enum OrderError {
 pub(crate) struct Facts {
     pub(crate) record: Arc<Record>,
     pub(crate) me: Machine,
-    /// The machines of all sites including this one, and their answers if they gave one.
+    /// The machines of all sites including this machine, each with its outlook if it has responded.
     pub(crate) answers: Vec<(Machine, Option<Outlook>)>,
     /// The newest epoch that has started, as far as this hub knows.
     pub(crate) epoch: Epoch,
@@ -81,29 +99,30 @@ pub(crate) struct Facts {
     pub(crate) has_foreign_member: bool,
     pub(crate) is_paused: bool,
     pub(crate) has_only_set_aside_data: bool,
-    /// The member's permit to found a cluster, unless it has failed to use it.
+    /// The member's permit to found a cluster, unless the member has tried to use the permit and failed.
     pub(crate) permit: Option<Origin>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    /// Makes this site the home in a new epoch, with a new arbiter. With an origin, it also gets a new cluster.
+    /// Makes this site the home in a new epoch, with a new arbiter. With an origin, the site also gets a new cluster from
+    /// that data.
     TakeOver(Option<Origin>),
-    /// Like that, for the working home.
+    /// Like `TakeOver(None)`, for a site that is already the working home.
     ReplaceArbiter,
     /// Gives this site a new cluster with the home's data.
     Rebuild,
-    /// An earlier command has started that.
+    /// Only waits, because an earlier command has started the same action.
     AwaitTakeOver(Epoch),
     AwaitRebuild,
-    /// The last recovery has made this site the home, and it still works.
+    /// Does nothing: the last recovery has made this site the home, and the site still works.
     Nothing,
 }
 
 #[derive(Debug)]
 struct Plan {
     action: Action,
-    /// What the operator must know before confirming it.
+    /// What the operator must know before confirming the action.
     notes: Vec<String>,
 }
 
@@ -116,9 +135,9 @@ pub(crate) enum Check {
     RestoredData,
 }
 
-/// What the plan has to know before its next step.
+/// The information that the plan needs before its next step.
 pub(crate) enum Question {
-    /// What the machines of all sites have.
+    /// Which data the machines of all sites have.
     Sites,
     /// How far the node is from this goal.
     Progress(Goal),
@@ -141,11 +160,11 @@ pub(crate) enum Step {
     ShowTakeover,
     /// Stores the record that makes this site the home. With an origin, the site also gets a new cluster.
     TakeOver(Arc<Facts>, Option<Origin>),
-    /// Stores the record that gives this site a new cluster, unless the site has changed since this record.
+    /// Stores the record that gives this site a new cluster, unless the site has changed since the given record.
     Rebuild(Arc<Record>),
-    /// Stores nothing, because an earlier order has.
+    /// Stores nothing, because an earlier order has already stored the record.
     Await(Goal),
-    /// Shows that the node still does this, and its problems.
+    /// Shows that the node is still busy with this activity, and lists the node's problems.
     Remind(&'static str),
     /// Shows the [`warning_of_blocked_writes`], if there is one.
     CheckWrites,
@@ -165,7 +184,7 @@ pub(crate) type End = Result<Success, OrderError>;
 pub(crate) struct Planner {
     order: Order,
     stage: Stage,
-    /// What follows from the last answer. The next question comes after it.
+    /// The steps that follow from the last answer. The next question is asked when this queue is empty.
     queue: VecDeque<Next<Step, End>>,
 }
 
@@ -181,7 +200,7 @@ pub(crate) enum Goal {
     Standby,
 }
 
-/// What a hub has at the moment at which it takes over.
+/// The hub's state at the moment at which it takes over.
 pub(crate) struct Takeover<'a> {
     /// The newest record, with the version of a change.
     pub(crate) record: Record,
@@ -191,7 +210,7 @@ pub(crate) struct Takeover<'a> {
     pub(crate) started: Epoch,
     /// The removals that the record lacks.
     pub(crate) missed: Vec<Removal>,
-    /// The hubs whose record this one refuses.
+    /// The hubs whose record this hub refuses.
     pub(crate) refused: Vec<PublicKey>,
     pub(crate) key: &'a Key,
 }
@@ -225,7 +244,7 @@ impl Planner {
         self.queue.pop_front().unwrap_or(Next::Idle)
     }
 
-    /// Notes that the record is stored which leads the site in `region` to `goal`.
+    /// Records that the order's record is stored, and starts to wait until the site in `region` reaches `goal`.
     pub(crate) fn stored(&mut self, goal: Goal, region: &str, now: Instant) {
         self.stage = Stage::Waiting(Wait::new(goal, region, now));
     }
@@ -262,7 +281,7 @@ impl Planner {
         Ok(())
     }
 
-    /// Queues the steps up to the one that stores the order. Those that are queued before a failure are still performed.
+    /// Queues the steps up to the step that stores the order. If this fails, the steps that are already queued are still performed.
     fn decide(&mut self, facts: &Arc<Facts>) -> Result<(), OrderError> {
         for line in facts.describe() {
             self.note(MoveStep::Check, line);
@@ -289,7 +308,10 @@ impl Planner {
 }
 
 impl Facts {
-    /// A hub that is locked out can still renew the home's lease, which other sites take for a working home.
+    /// Ignores what other sites report about a working home in a region with a locked-out (stolen) hub.
+    ///
+    /// Such a hub can still renew the home's lease, which the other sites take for a working home. That must not prevent
+    /// the recovery.
     pub(crate) fn ignore_homes_of(&mut self, locked_out: &[Removal]) {
         planted!(TakesALockedOutHomeForWorking, return);
         let is_suspect =
@@ -314,7 +336,7 @@ impl Facts {
         may_fail_over.then_some(FAILOVER_WAIT)
     }
 
-    /// An epoch above all that any machine can have.
+    /// Returns an epoch above every epoch that any machine can have.
     pub(crate) fn unused_epoch(&self, now_ms: i64) -> Epoch {
         let known = self.responding().map(|(_, outlook)| outlook.epoch);
         let highest = known.fold(self.epoch.max(self.record.recovery_epoch()), Ord::max);
@@ -334,15 +356,19 @@ impl Facts {
         if last_recovery(&record, &home) != last_recovery(&self.record, &home) {
             return Err(OrderError::Overtaken.into());
         }
-        // Machines of one site that recover at the same time must not choose the same epoch.
+        // Add this machine's rank to the epoch. Machines of one site that recover at the same time must not choose the same epoch.
         let rank = self
             .record
             .site(&home)
-            .take_while(|one| one.key != self.me.key)
+            .take_while(|machine| machine.key != self.me.key)
             .count();
         let epoch = Epoch::new(takeover.claimed.get() + rank as u64 * 2);
-        let running: Vec<_> = self.responding().map(|(one, _)| one.key.clone()).collect();
-        // A stolen machine may have prevented its removal by stopping the home.
+        let running: Vec<_> = self
+            .responding()
+            .map(|(machine, _)| machine.key.clone())
+            .collect();
+        // Include the removals that the record lacks, because a stolen machine may have prevented its removal by stopping
+        // the home.
         record.remove(&missed, Some((epoch, &home)), &running)?;
         record.note_unattended_rotation();
         record.suspend(epoch, |key| takeover.refused.contains(key));
@@ -353,16 +379,18 @@ impl Facts {
         Ok(record)
     }
 
-    /// Whether another site gets that record before this machine stores it. If this one crashed with the only copy, the
-    /// other sites would continue, and the restore would undo their writes whenever it returned.
+    /// Whether another site must get the recovery's record before this machine stores it.
+    ///
+    /// This applies to a restore. If this machine crashed with the only copy of the record, the other sites would continue.
+    /// The restore would then undo their writes whenever this machine returned.
     pub(crate) fn shares_first(&self, origin: Option<Origin>) -> bool {
         origin == Some(Origin::Restored)
             && self
                 .responding()
-                .any(|(one, _)| one.region != self.me.region)
+                .any(|(machine, _)| machine.region != self.me.region)
     }
 
-    /// One line for each machine.
+    /// Describes the data of each machine in one line.
     fn describe(&self) -> Vec<String> {
         let lines = self.answers.iter().map(|(machine, outlook)| {
             let id = machine.id();
@@ -388,11 +416,11 @@ impl Facts {
     fn own_site(&self) -> impl Iterator<Item = &Outlook> {
         let own = self
             .responding()
-            .filter(|(one, _)| one.region == self.me.region);
+            .filter(|(machine, _)| machine.region == self.me.region);
         own.map(|(_, outlook)| outlook)
     }
 
-    /// A machine that sees a working home, and that home. Of two homes, it is the newer one.
+    /// Returns a machine that sees a working home, and the region of that home. If there are two homes, returns the newer home.
     fn working_home(&self) -> Option<(&Machine, &str)> {
         let seeing = self
             .responding()
@@ -406,15 +434,20 @@ impl Facts {
         let silent = self
             .answers
             .iter()
-            .filter(|(one, outlook)| outlook.is_none() && selects(one));
-        silent.map(|(one, _)| one.id().to_string()).collect()
+            .filter(|(machine, outlook)| outlook.is_none() && selects(machine));
+        silent
+            .map(|(machine, _)| machine.id().to_string())
+            .collect()
     }
 
     fn left_out(&self, selects: impl Fn(&Machine) -> bool) -> Option<String> {
         let ids = self.silent(selects).join(", ");
-        (!ids.is_empty()).then(|| {
-            format!("warning: left out: {ids}. Stop any of them that still runs: it may serve its own clients until it reaches this machine")
-        })
+        if ids.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "warning: left out: {ids}. Stop any of them that still runs: it may serve its own clients until it reaches this machine"
+        ))
     }
 }
 
@@ -505,7 +538,8 @@ fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
         facts.permit,
         Some(Origin::OwnData | Origin::SetAside | Origin::Restored)
     );
-    // Any other unfinished recovery is simply replaced. A hub without a topology record acts only on a new one.
+    // Wait for an earlier recovery that is still founding its cluster. Any other unfinished recovery is simply replaced,
+    // because a hub without a topology record acts only on a new recovery.
     if let Some(last) =
         last.filter(|last| is_founding && Epoch::ZERO < facts.epoch && facts.epoch < last.epoch)
     {
@@ -521,8 +555,12 @@ fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
     let Some((observer, home)) = home else {
         return replace_home(facts);
     };
-    // An arbiter with a quorum is lost too if a thief has left it unable to renew the lease.
-    let at_home = || facts.responding().filter(|(one, _)| one.region == home);
+    // An arbiter that has a quorum also counts as lost if a thief has left it unable to renew the home's lease.
+    let at_home = || {
+        facts
+            .responding()
+            .filter(|(machine, _)| machine.region == home)
+    };
     let is_arbiter_lost = facts.has_foreign_member
         || facts.record.has_arbiter()
             && at_home().next().is_some()
@@ -552,27 +590,30 @@ fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
     }
 }
 
-/// Checks that this machine is the best one to recover from.
+/// Plans to make this site the home, after checking that no machine which responds has a better copy of the data.
 fn replace_home(facts: &Facts) -> Result<Plan, OrderError> {
     let me = &facts.me;
-    let own = facts.responding().find(|(one, _)| one.key == me.key);
+    let own = facts
+        .responding()
+        .find(|(machine, _)| machine.key == me.key);
     let own = own.map(|(_, own)| own.clone()).unwrap_or_default();
-    // The members of a quorum have the same data, although some may answer a moment later than others. And the files
-    // of a member that a quorum of its site has left behind count for nothing, so it would send the operator back.
-    let is_left_behind = |one: &Machine, outlook: &Outlook| {
+    // Two kinds of copies do not count as better. The members of this machine's own quorum have the same data, although
+    // some may answer a moment later than others. And a member that its site's quorum has left behind is never the right
+    // choice: a recovery there would send the operator back to that quorum.
+    let is_left_behind = |machine: &Machine, outlook: &Outlook| {
         let mut site = facts
             .responding()
-            .filter(|(other, _)| other.region == one.region);
-        !outlook.has_quorum && site.any(|(_, other)| other.has_quorum && other.copy.is_some())
+            .filter(|(sibling, _)| sibling.region == machine.region);
+        !outlook.has_quorum && site.any(|(_, theirs)| theirs.has_quorum && theirs.copy.is_some())
     };
-    let better = facts.responding().filter(|(one, other)| {
-        let is_same_quorum = one.region == me.region && own.has_quorum && other.has_quorum;
-        !is_left_behind(one, other)
+    let better = facts.responding().filter(|(machine, theirs)| {
+        let is_same_quorum = machine.region == me.region && own.has_quorum && theirs.has_quorum;
+        !is_left_behind(machine, theirs)
             && !is_same_quorum
-            && (is_left_behind(me, &own) || other.copy > own.copy)
+            && (is_left_behind(me, &own) || theirs.copy > own.copy)
     });
-    if let Some((other, _)) = better.max_by_key(|(_, other)| (other.copy, other.has_quorum)) {
-        return Err(OrderError::BetterCopy(other.id().to_string()));
+    if let Some((best, _)) = better.max_by_key(|(_, theirs)| (theirs.copy, theirs.has_quorum)) {
+        return Err(OrderError::BetterCopy(best.id().to_string()));
     }
     let (_, revision) = own.copy.ok_or(OrderError::NoData)?;
     if me.is_external && !own.has_quorum {
@@ -593,7 +634,9 @@ fn replace_home(facts: &Facts) -> Result<Plan, OrderError> {
         RecoversWithoutANewCluster,
         return Ok(take_over(facts, None, &loss))
     );
-    Ok(take_over(facts, (!own.has_quorum).then_some(origin), &loss))
+    // A site with a quorum keeps its cluster.
+    let origin = if own.has_quorum { None } else { Some(origin) };
+    Ok(take_over(facts, origin, &loss))
 }
 
 fn take_over(facts: &Facts, origin: Option<Origin>, loss: &str) -> Plan {
@@ -628,7 +671,7 @@ fn rebuild(facts: &Facts, home: &str) -> Result<Plan, OrderError> {
     let mut notes = vec![format!(
         "{home} stays the home. {region} cannot follow it, and gets a new copy. Its machines keep their old data directories"
     )];
-    notes.extend(facts.left_out(|one| one.region == *region));
+    notes.extend(facts.left_out(|machine| machine.region == *region));
     Ok(Plan {
         action: Action::Rebuild,
         notes,
@@ -652,7 +695,7 @@ pub(crate) fn found_again(
     Ok(())
 }
 
-/// Returns what the operator has to do if the hub has `outlook` at the end of an order.
+/// Returns a warning if, at the end of an order, the hub's `outlook` shows that writes still wait for a standby.
 pub(crate) fn warning_of_blocked_writes(outlook: &Outlook) -> Option<String> {
     if outlook.requires_standby && outlook.working_home.is_none() {
         let warning = format!(
@@ -665,7 +708,7 @@ pub(crate) fn warning_of_blocked_writes(outlook: &Outlook) -> Option<String> {
     }
 }
 
-/// Changes with every recovery that concerns the site in `region`.
+/// Returns a value that changes with every recovery that concerns the site in `region`.
 fn last_recovery(record: &Record, region: &str) -> (Epoch, i64) {
     (
         record.recovery_epoch(),
@@ -679,7 +722,7 @@ pub(crate) struct Observation {
     pub(crate) started: Epoch,
     /// `None` while the member still runs in the previous cluster.
     pub(crate) outlook: Option<Outlook>,
-    /// Asked only if the goal is a standby, and that has a quorum.
+    /// Whether the site follows the home. This is checked only if the goal is a standby, and the site has a quorum.
     pub(crate) follows_home: bool,
     /// The advice, if the member cannot found its cluster from restored data.
     pub(crate) failed_restore: Option<String>,
@@ -704,7 +747,7 @@ impl Wait {
         }
     }
 
-    /// Returns the step that shows `activity`, if one is due. Fails if the command waits no longer.
+    /// Returns the step that shows `activity` to the operator, if such a step is due. Fails if the command should wait no longer.
     fn note(
         &mut self,
         activity: &'static str,
@@ -728,7 +771,7 @@ impl Wait {
         Ok(Some(step))
     }
 
-    /// Returns what the node is still doing.
+    /// Returns what the node is still doing, or `None` if the goal is reached.
     fn remaining(&self, seen: &Observation) -> Result<Option<&'static str>, OrderError> {
         let Some(outlook) = &seen.outlook else {
             return Ok(Some("stopping etcd"));
@@ -772,7 +815,7 @@ mod tests {
         })
     }
 
-    /// Returns the steps of `order` on the only machine of an installation, up to the one that stores it or to its end.
+    /// Returns the steps of `order` on the only machine of an installation, up to the step that stores the order or up to its end.
     fn steps_of(order: Order, outlook: Option<Outlook>) -> Vec<Next<Step, End>> {
         let me = machine("us", "a", Role::Site);
         let facts = Arc::new(Facts {
@@ -838,7 +881,7 @@ mod tests {
     fn only_the_best_copy_becomes_the_home_and_only_without_a_working_one() {
         let me = machine("us", "a", Role::Site);
         let sibling = machine("us", "b", Role::Site);
-        let other = machine("eu", "a", Role::Site);
+        let remote = machine("eu", "a", Role::Site);
         let founds = || Ok(Action::TakeOver(Some(Origin::OwnData)));
         let better = |id: &str| Err(OrderError::BetterCopy(id.to_owned()));
         let works = || {
@@ -848,17 +891,17 @@ mod tests {
             })
         };
         for (own, second, answer, expected) in [
-            (has(1, 9, false), &other, None, founds()),
-            (has(1, 9, false), &other, has(1, 9, true), founds()),
-            (has(2, 9, false), &other, has(1, 20, true), founds()),
+            (has(1, 9, false), &remote, None, founds()),
+            (has(1, 9, false), &remote, has(1, 9, true), founds()),
+            (has(2, 9, false), &remote, has(1, 20, true), founds()),
             (
                 has(1, 9, true),
                 &sibling,
                 has(1, 10, true),
                 Ok(Action::TakeOver(None)),
             ),
-            (has(1, 9, true), &other, has(1, 10, false), better("eu/a")),
-            (has(1, 20, true), &other, has(2, 9, false), better("eu/a")),
+            (has(1, 9, true), &remote, has(1, 10, false), better("eu/a")),
+            (has(1, 20, true), &remote, has(2, 9, false), better("eu/a")),
             (
                 has(1, 9, false),
                 &sibling,
@@ -866,17 +909,17 @@ mod tests {
                 better("us/b"),
             ),
             (has(1, 9, false), &sibling, has(1, 9, true), better("us/b")),
-            (has(1, 9, true), &other, sees_home("ap"), works()),
-            (has(1, 9, false), &other, sees_home("us"), works()),
+            (has(1, 9, true), &remote, sees_home("ap"), works()),
+            (has(1, 9, false), &remote, sees_home("us"), works()),
             (
                 has(1, 9, false),
-                &other,
+                &remote,
                 sees_home("ap"),
                 Ok(Action::Rebuild),
             ),
             (
                 Some(Outlook::default()),
-                &other,
+                &remote,
                 None,
                 Err(OrderError::NoData),
             ),

@@ -1,4 +1,7 @@
-//! Makes the calls of a removal, and stores it.
+//! The I/O of `meridian leave` and `meridian remove` on a hub, and of the check before a machine replaces its former entry.
+//!
+//! `plan.rs` decides which checks a removal needs, and in which order. This module makes the calls to other machines and to
+//! their etcd members, and stores the changed record (the installation's list of machines).
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +58,7 @@ pub(crate) async fn let_leave(
     run(machine, Request::Leave(leaving.clone()), commit).await
 }
 
-/// Handles `meridian remove` on `caller`. Nothing that the machines in `removals` do can prevent it, unless they stop the home.
+/// Handles `meridian remove` on `caller`. The machines in `removals` cannot prevent their removal, except by stopping the home.
 pub(crate) async fn remove(
     machine: &HubMachine,
     caller: &Machine,
@@ -66,15 +69,17 @@ pub(crate) async fn remove(
     run(machine, Request::Remove { caller, removals }, commit).await
 }
 
-/// Refuses the stolen machine named `id` from now on, and takes back what it may have done to stop the home.
+/// Makes this hub refuse the stolen machine named `id` from now on. Also restores the hubs' etcd login, which the thief may
+/// have changed to stop the home.
 pub(crate) async fn lock_out(machine: &HubMachine, id: &str) -> Result<(), Refusal> {
     machine.local.lock_out(id).map_err(Refusal::rejected)?;
-    // A recovery tries again.
+    // Ignore a failure, because a recovery tries this again.
     let _ = machine.restore_login().await;
     Ok(())
 }
 
-/// Changes the record for `removals`, whatever that does to a quorum. `caller` is the machine of the operator, if there is one.
+/// Changes the record for `removals`, without checking what that does to a quorum. `caller` is the operator's machine, if
+/// an operator has asked for the removal.
 pub(crate) async fn store_removals(
     machine: &HubMachine,
     caller: Option<&Machine>,
@@ -117,8 +122,9 @@ pub(crate) async fn check_replacement(
 }
 
 async fn run(machine: &HubMachine, request: Request, commit: Commit) -> Result<Record, Refusal> {
-    // A standby's hub may not know yet that another machine has just left, and would take that one for a failure. If the
-    // home does not respond, the checks still run, because they tell the operator why.
+    // Fetch the newest record first. A standby's hub may not have learned yet that another machine has just left, and
+    // would take that machine for a failed one. If the home does not respond, the checks still run, because their errors
+    // show the operator why.
     let read = machine.local.read(&*machine.hub, Durability::Standby);
     let _ = timeout(REFRESH_TIMEOUT, read).await;
     let case = Arc::new(Case {
@@ -184,7 +190,7 @@ impl Duty<End> for MachineRemoval {
     }
 }
 
-/// `client` is that of the response which has led to `call`.
+/// Makes one call. `client` is the etcd connection from the response that has led to `call`, if that response had one.
 async fn make_call(
     machine: HubMachine,
     case: Arc<Case>,
@@ -260,7 +266,7 @@ async fn store(machine: &HubMachine, request: &Request, commit: Commit) -> Resul
     }
 }
 
-/// Returns those of `hubs` that respond. This hub counts without a request.
+/// Returns the keys of the `hubs` that respond. This hub counts without a request.
 async fn running_hubs(local: &LocalRecord, hubs: Vec<&Machine>) -> Vec<PublicKey> {
     let mut probes = Vec::new();
     for hub in hubs {
@@ -272,8 +278,10 @@ async fn running_hubs(local: &LocalRecord, hubs: Vec<&Machine>) -> Vec<PublicKey
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Asks the other members of a cluster of `suspect`, which may have been stolen and so is not asked itself. If some are
-/// part of a quorum, returns a connection to the first of them too.
+/// Asks the other members of `suspect`'s cluster for the cluster's state. `suspect` itself is not asked, because it may
+/// have been stolen.
+///
+/// If some members are part of a quorum, returns that quorum and a connection to the first of those members.
 async fn find_quorum(
     machine: &HubMachine,
     kind: Kind,
@@ -282,10 +290,10 @@ async fn find_quorum(
 ) -> Option<(Box<dyn Client>, Quorum)> {
     let region = &suspect.region;
     let mut probes = Vec::new();
-    for other in record.started() {
-        if other.is_member(kind, region) && other.key != suspect.key {
+    for owner in record.started() {
+        if owner.is_member(kind, region) && owner.key != suspect.key {
             probes.push(async move {
-                let client = connect_member(machine, kind, other)?;
+                let client = connect_member(machine, kind, owner)?;
                 let view = client.view().await.ok()?;
                 let is_current = view.is_of(record.generation(kind, region));
                 is_current.then_some((client, view))
@@ -300,7 +308,7 @@ async fn find_quorum(
 
 fn connect_member(machine: &HubMachine, kind: Kind, owner: &Machine) -> Option<Box<dyn Client>> {
     let HubMachine { driver, local, .. } = machine;
-    // All sites have the same users.
+    // This machine's own login also works at another site, because all sites have the same etcd users.
     let access = (driver.members.configs.borrow().get(kind)).map(MemberConfig::access);
     let access = access.unwrap_or_else(|| local.dir.access());
     let address = owner.client_address(kind);

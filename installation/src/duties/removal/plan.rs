@@ -1,4 +1,17 @@
-//! Decides whether the installation can do without a machine, and in which steps a hub removes it.
+//! Decides whether the installation can do without a machine, and in which steps a hub removes the machine. It does no I/O.
+//!
+//! The [`Planner`] leads one request through these stages:
+//!
+//! 1. If the machine has a member of the home's cluster, a majority of the other voters must respond.
+//! 2. If the machine has a member of the arbiter (it holds a *seat*), the home must still get its lease afterwards, and the
+//!    arbiter must still be able to admit a new member. This check is skipped for a stolen machine.
+//! 3. The change of the record is tried as a dry run.
+//! 4. The machine's etcd members are removed from the clusters that need their votes for that. A hub that removes itself
+//!    hands its roles over first.
+//! 5. The record is stored.
+//!
+//! A removal must never leave a cluster waiting for the vote of a machine that will not start again. And a thief must never
+//! be able to prevent the removal of the stolen machine by making a call fail.
 
 #[cfg(test)]
 mod tests;
@@ -28,18 +41,18 @@ use crate::{
 pub(super) enum Request {
     /// This machine asks to be removed.
     Leave(Machine),
-    /// The operator of `caller` removes another machine, or takes back what former machines still have.
+    /// The operator on `caller` removes another machine, or ends the access that former machines still have.
     Remove {
         caller: Machine,
         removals: Vec<Removal>,
     },
 }
 
-/// A request, and what the hub has when it arrives.
+/// A request, and the hub's state when the request arrives.
 pub(super) struct Case {
     pub(super) request: Request,
     pub(super) commit: Commit,
-    /// The machine of the hub.
+    /// The machine of the hub that handles the request.
     pub(super) me: Machine,
     pub(super) record: Arc<Record>,
     pub(super) home: Option<String>,
@@ -47,7 +60,7 @@ pub(super) struct Case {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Starts a call beside those that have not returned yet.
+    /// Starts a call, concurrently with the calls that have not returned yet.
     Start(Call),
     /// Hands this hub's roles over to other hubs.
     HandOver,
@@ -68,28 +81,28 @@ pub(super) enum Call {
     ProbeHolder(Box<Machine>),
     /// Asks the other members of this machine's cluster.
     FindQuorum(Kind, Box<Machine>),
-    /// Goes to the member that has just reported an [`Answer::Quorum`].
+    /// Removes this member. The call goes to the member that has just reported an [`Answer::Quorum`].
     RemoveMember(MemberInfo),
 }
 
 /// The results of the variants of [`Call`], in the same order.
 pub(super) enum Answer {
     HomeMembers(Vec<MemberInfo>),
-    /// Whether each responds.
+    /// Each voter, and whether it responds.
     Voters(Vec<(Machine, bool)>),
     /// The holders of seats whose member is not a voter in a quorum.
     SilentSeats(Vec<PublicKey>),
     Standbys(Vec<(Machine, Option<Outlook>)>),
-    /// Whether it responds.
+    /// The holder of the seat, and whether its node responds.
     Holder(Box<Machine>, bool),
     Quorum(Kind, Option<Quorum>),
     MemberRemoved(Result<(), String>),
 }
 
-/// A cluster with a quorum, as its members report it, apart from that of the machine in question.
+/// A cluster with a quorum, as reported by its members on the other machines.
 pub(super) struct Quorum {
     pub(super) view: View,
-    /// How many of those members are part of the quorum.
+    /// How many of the members on the other machines are part of the quorum.
     pub(super) others: usize,
 }
 
@@ -169,7 +182,7 @@ impl From<Obstacle> for Refusal {
 }
 
 impl Case {
-    /// Returns `None` if the request concerns only former machines.
+    /// Returns the machine that is removed, or `None` if the request concerns only former machines.
     fn leaving(&self) -> Option<Leaving<'_>> {
         let machine = match &self.request {
             Request::Leave(machine) => machine,
@@ -212,7 +225,8 @@ impl Planner {
         planner
     }
 
-    /// `answer` is that of the call which has just returned. The plan is idle only while it waits for another answer.
+    /// Returns the next step. `answer` is the result of the call that has just returned. The plan is idle only while it
+    /// waits for another answer.
     pub(super) fn next(&mut self, answer: Option<&Answer>) -> Next<Step, End> {
         let case = self.case.clone();
         if let Some((answer, leaving)) = answer.zip(case.leaving()) {
@@ -236,7 +250,8 @@ impl Planner {
         }
         self.commit = case.commit;
         if let Some(leaving) = case.leaving() {
-            // A hub that is removed while it is elected can hand nothing over, and its site would stall until the next election.
+            // Hand this hub's roles over before the record changes. A hub that is removed while it is elected can no
+            // longer hand anything over, and its site would stall until the next election.
             if leaving.machine.key == case.me.key {
                 self.queue.push_back(Next::Do(Step::HandOver));
             }
@@ -256,7 +271,7 @@ impl Planner {
         let Some(leaving) = case.leaving() else {
             return Ok(());
         };
-        // The refusal to remove the home's last hub comes first, because no other advice would lead anywhere.
+        // Check first whether the machine is the home's last hub. If it is, the advice of the other checks would not help.
         if let Some(home) = &case.home {
             let left = leaving
                 .record
@@ -301,7 +316,8 @@ impl Planner {
             }
             Answer::Quorum(_, None) | Answer::MemberRemoved(Ok(())) => {}
             Answer::MemberRemoved(Err(reason)) => {
-                // A thief can make that fail. A recovery replaces the cluster then.
+                // A thief can make the removal of the member fail. So continue anyway if the machine may be stolen. A
+                // recovery then replaces the cluster.
                 let may_be_stolen = self.case.is_theft() || leaving.machine.role == Role::Witness;
                 if self.case.is_voluntary() || !may_be_stolen {
                     return Err(Refusal::Unavailable(reason.clone()));
@@ -314,8 +330,10 @@ impl Planner {
         Ok(())
     }
 
-    /// Refuses a removal that leaves the arbiter one voter and one silent member: without a quorum, it could replace
-    /// neither. Also delays the arbiter's only voter, if that asks to leave, until the next holder of a seat has joined.
+    /// Refuses a removal that leaves the arbiter with one voter and one silent member. Without a quorum, the arbiter could
+    /// replace neither of them.
+    ///
+    /// Also delays the arbiter's only voter, if that machine asks to leave, until the next holder of a seat has joined.
     fn check_remaining_seats(&mut self, leaving: &Leaving<'_>) -> Result<(), Obstacle> {
         match leaving.missing_voter(&self.silent) {
             Some(missing) if missing.role == Role::Site => {
@@ -328,10 +346,10 @@ impl Planner {
         }
     }
 
-    /// Removes the members of `leaving` from those clusters that have no quorum without them.
+    /// Removes the members of `leaving` from the clusters that have no quorum without them.
     ///
-    /// A removed machine never starts again, so its crash would stop such a cluster for good. A machine that stays in the
-    /// record after all joins its clusters again.
+    /// A removed machine never starts again, so its crash would stop such a cluster for good. If the machine stays in the
+    /// record after all, it joins its clusters again.
     fn remove_deciding_members(&mut self, leaving: &Machine) {
         planted!(RevokesADecidingMember, return);
         for kind in [Kind::Site, Kind::Arbiter] {
@@ -353,7 +371,7 @@ impl Quorum {
         self.others * 2 <= self.view.voters().count()
     }
 
-    /// Returns the member of `machine`, if the others need its vote to remove it.
+    /// Returns the member of `machine`, if the other members need that member's vote to remove it.
     fn deciding_member(&self, kind: Kind, machine: &Machine) -> Option<&MemberInfo> {
         if !needs_vote_to_remove(&self.view, self.others) {
             return None;
@@ -364,8 +382,9 @@ impl Quorum {
     }
 }
 
-/// Returns the `trusted` hubs of which [`apply_removals`] has to know whether they run. That matters only when the
-/// removal of a hub is stored, because those that miss it are suspended.
+/// Returns the `trusted` hubs that must be probed before [`apply_removals`].
+///
+/// Probes are needed only when the removal of a hub is stored, because the hubs that miss that removal are suspended.
 pub(super) fn hubs_to_probe<'a>(
     record: &Record,
     mut trusted: Vec<&'a Machine>,
@@ -381,7 +400,7 @@ pub(super) fn hubs_to_probe<'a>(
     trusted
 }
 
-/// Changes `record` for `removals`. `caller` is the machine of the operator, if there is one.
+/// Changes `record` for `removals`. `caller` is the operator's machine, if an operator has asked for the removal.
 pub(super) fn apply_removals(
     record: &mut Record,
     caller: Option<&Machine>,
@@ -397,7 +416,8 @@ pub(super) fn apply_removals(
         .as_ref()
         .map(|(epoch, region)| (*epoch, region.as_str()));
     record.remove(removals, home, running)?;
-    // Another gateway may have just pushed the last trace of this one out of the record.
+    // Fail if the removal had no effect. The record keeps only a limited number of former gateways, so another gateway may
+    // have just pushed this gateway's entry out.
     ensure!(
         caller.is_none()
             || removals
@@ -419,7 +439,7 @@ pub(super) fn apply_removals(
 struct Leaving<'a> {
     machine: &'a Machine,
     record: &'a Record,
-    /// Empty if the hub knows of none.
+    /// The home's region. Empty if the hub does not know the home.
     home: String,
 }
 
@@ -430,18 +450,19 @@ impl<'a> Leaving<'a> {
 
     fn others(&self, all: impl IntoIterator<Item = &'a Machine>) -> Vec<&'a Machine> {
         all.into_iter()
-            .filter(|other| other.key != self.machine.key)
+            .filter(|machine| machine.key != self.machine.key)
             .collect()
     }
 
-    /// Whether the home's cluster continues without it, and so needs a majority of the others.
+    /// Whether the home's cluster continues without the machine, and so needs a majority of its other members.
     fn shrinks_home(&self) -> bool {
         self.machine.state.has_started
             && self.machine.is_member(Kind::Site, &self.home)
             && !self.others(self.record.site(&self.home)).is_empty()
     }
 
-    /// Returns the home's other machines that vote among `members`. One that has started may not have the data yet.
+    /// Returns the home's other machines that are voters among `members`. A machine that has started may still be a learner
+    /// without the data.
     fn other_voters(&self, members: &[MemberInfo]) -> Vec<&'a Machine> {
         let votes = |machine: &&Machine| {
             let mut voters = members.iter().filter(|member| !member.is_learner);
@@ -450,7 +471,7 @@ impl<'a> Leaving<'a> {
         self.others(self.record.site(&self.home).filter(votes))
     }
 
-    /// `answers` says which of the other voters respond.
+    /// Fails unless a majority of the other voters respond. `answers` says which of them do.
     fn check_majority(&self, answers: &[(Machine, bool)]) -> Result<(), Obstacle> {
         let silent: Vec<_> = answers.iter().filter(|(_, responds)| !responds).collect();
         match silent.first() {
@@ -463,14 +484,14 @@ impl<'a> Leaving<'a> {
         }
     }
 
-    /// Whether the arbiter continues without it.
+    /// Whether the arbiter continues without the machine's member.
     fn shrinks_arbiter(&self) -> bool {
         self.record.uses_arbiter_cluster
             && self.machine.state.in_arbiter
             && !self.others(self.record.arbiter()).is_empty()
     }
 
-    /// Whether the arbiter's quorum depends on it. The members of the `silent` holders do not vote.
+    /// Whether the arbiter's quorum depends on the machine. The members of the `silent` holders do not vote.
     fn ends_arbiter_quorum(&self, silent: &[PublicKey]) -> bool {
         !silent.contains(&self.machine.key)
             && silent.len() * 2 >= self.others(self.record.arbiter()).len()
@@ -485,7 +506,8 @@ impl<'a> Leaving<'a> {
         )
     }
 
-    /// Without the arbiter's quorum, the home gets its lease only from all other sites. `answers` are those of their hubs.
+    /// Fails unless every other site works. Without the arbiter's quorum, the home gets its lease only from the promises of
+    /// all other sites. `answers` are the outlooks of their hubs.
     fn check_standbys(&self, answers: &[(Machine, Option<Outlook>)]) -> Result<(), Obstacle> {
         let works = |region: &str| {
             let mut site = answers.iter().filter(|(hub, _)| hub.region == region);
@@ -514,7 +536,8 @@ impl<'a> Leaving<'a> {
             .find(|holder| silent.contains(&holder.key))
     }
 
-    /// Returns why the machine must stay while `missing` does not vote. One that `responds` is probably taking its seat.
+    /// Returns why the machine must stay while `missing` does not vote. If `missing` `responds`, its member is probably
+    /// still joining.
     fn needs_vote_of(&self, missing: &Machine, responds: bool) -> Obstacle {
         let id = self.id();
         let silent = missing.id().to_string();
@@ -538,11 +561,11 @@ impl<'a> Leaving<'a> {
     }
 }
 
-/// What a hub has found out about a machine whose name a new one claims. Stronger signs come later.
+/// The signs of life of a machine whose name a new machine claims. The variants are ordered from the weakest sign to the strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Life {
     Gone,
-    /// It has just reported, or a quorum may depend on the vote of its member.
+    /// The machine has just sent a report, or a quorum may depend on the vote of its member.
     Possible,
     Responds,
 }
@@ -572,9 +595,10 @@ pub(super) fn check_replacement(
         Life::Responds => Err(Obstacle::Responds(id)),
         Life::Possible => Err(Obstacle::MayRun(id)),
         Life::Gone if !is_whole_site => Ok(Commit::Normal),
-        // An automatic failover may be about to happen.
+        // The machine was the whole home. Wait, because an automatic failover may be about to happen.
         Life::Gone if home.is_none_or(|home| home == old.region) => Err(Obstacle::WasHome(id)),
-        // The home may be waiting for this very standby.
+        // The machine was a whole standby. The change must not wait for a standby, because the home may be waiting for
+        // this very standby.
         Life::Gone => Ok(Commit::WithoutStandby),
     }
 }

@@ -1,4 +1,8 @@
-//! The duty of repairing the site.
+//! The I/O of the duty that repairs a site whose data has diverged from the home's, is outdated, or is missing.
+//!
+//! [`Repair`] compares the site with the home, and passes the result to `plan.rs`. It then saves the lost writes, prepares
+//! new data in a working directory, and replaces the data. For managed etcd, the member's own duty performs the
+//! replacement. For an external cluster, the operator's `move.repair_command` does.
 
 use std::{
     path::{Path, PathBuf},
@@ -35,7 +39,7 @@ use crate::{
 pub(crate) struct RepairStatus {
     /// Whether the site differs from the home in a way that no repair removes.
     pub(crate) needs_operator: bool,
-    /// The saved tails and the kept data directories.
+    /// The files with lost writes and the kept data directories that no operator has acknowledged.
     pub(crate) unacknowledged: Vec<PathBuf>,
 }
 
@@ -162,10 +166,8 @@ impl Repair {
                 }
             }
             Step::Download => {
-                if let Some(files) = self
-                    .driver
-                    .site_files()
-                    .filter(|_| self.planner.keeps_data())
+                if self.planner.keeps_data()
+                    && let Some(files) = self.driver.site_files()
                 {
                     blocking(|| files.check_room())?;
                 }
@@ -226,7 +228,8 @@ impl Repair {
             .is_some_and(|last| last.home == local.me.region && started < Some(last.epoch))
     }
 
-    /// Beside a managed member's data, so that a rename can move the result there.
+    /// Returns the directory in which new data is prepared. For a managed member it is beside the member's data, so that a
+    /// rename can move the result into place.
     fn work_dir(&self) -> Option<PathBuf> {
         match self.hub.repair_command() {
             Some(command) => Some(command.work.clone()),
@@ -241,7 +244,8 @@ impl Repair {
 
     fn report(&self, activity: &str) {
         let activity = activity.to_owned();
-        // A repair that starts again and again does not end by itself.
+        // Report a different problem if downloads keep being outdated when they end, because such a repair does not finish
+        // by itself.
         let problem = match self.planner.outdated_downloads() {
             0 | 1 => Problem::Repairing { activity },
             count => Problem::RepairRepeats {

@@ -1,4 +1,16 @@
-//! Decides the repair's next step.
+//! Decides the next step in the repair of a standby site. It does no I/O.
+//!
+//! A site needs new data in three cases ([`Need`]):
+//!
+//! | need | steps |
+//! |---|---|
+//! | it has revisions that the home lacks | save them, rewind the site's own data or else download the home's, replace |
+//! | the home has compacted the revisions that the site needs next | download, replace |
+//! | its files are missing or damaged | download, replace, and keep the old directory |
+//!
+//! A repair must never discard what may be the last copy of a write. So it runs only while another site is the home and
+//! repairs are not paused. For any difference that these cases do not explain, and after a possible restore from a backup,
+//! the plan waits for an operator.
 
 use std::time::Duration;
 
@@ -10,7 +22,7 @@ use tokio::time::Instant;
 use crate::duties::Next;
 use crate::hub::HomeState;
 
-/// The time for a mirror to check new data. Until then, the hub may still report on the old data.
+/// The pause after a replacement, in which the mirror checks the new data. Until then, the hub may still report on the old data.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) struct Facts {
@@ -22,7 +34,7 @@ pub(crate) struct Facts {
     pub(crate) is_recovering: bool,
     /// Whether an earlier repair has left files.
     pub(crate) has_leftovers: bool,
-    /// This and `home` are asked only if there is a [`Facts::need`].
+    /// Whether an operator has paused repairs. This field and `home` are filled in only if there is a [`Facts::need`].
     pub(crate) is_paused: bool,
     pub(crate) home: Option<HomeState>,
 }
@@ -31,7 +43,7 @@ pub(crate) struct Facts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     Unusable,
-    /// The home has compacted the revision after this one.
+    /// The site's data ends at this revision, and the home has compacted the next revision.
     Outdated(Revision),
     Diverged(LostWrites),
 }
@@ -76,7 +88,8 @@ pub(crate) enum Step {
         source: Source,
         keep: bool,
     },
-    /// A download that was left must not be resumed once this site has confirmed later writes.
+    /// Deletes the files of an earlier repair. An unfinished download must not be resumed once this site has confirmed
+    /// later writes.
     RemoveLeftovers,
 }
 
@@ -114,7 +127,7 @@ impl Planner {
         self.needs_operator
     }
 
-    /// How many copies of the home were outdated before the site could follow the home with them.
+    /// How many downloads have been installed without making the site follow the home, because each was already outdated.
     pub(crate) fn outdated_downloads(&self) -> u32 {
         self.downloads
     }
@@ -140,7 +153,8 @@ impl Planner {
                     "its etcd differs from the home for an unknown reason, and may have the last copy of a write",
                     facts,
                 ),
-                // A failed repair command can leave etcd stopped, and then its message matters most.
+                // Keep reporting the last failure. A failed repair command can leave etcd stopped, and its message is then
+                // the most useful one.
                 Comparison::Unknown if !facts.is_managed => self.failure.clone().map_or(Next::Idle, Next::Wait),
                 _ => {
                 self.failure = None;
@@ -206,6 +220,7 @@ impl Planner {
         }
     }
 
+    /// Waits for an operator, because a repair might discard the last copy of a write.
     fn doubt(&mut self, reason: &str, facts: &Facts) -> Next<Step> {
         self.needs_operator = true;
         let fix = if facts.is_managed {
@@ -226,7 +241,7 @@ impl Attempt {
     fn new(need: Need) -> Self {
         Self {
             need,
-            // Nobody has read damaged files, so nobody can say what only they contain.
+            // Keep unusable data. Damaged files could not be read, so they may contain writes that no other machine has.
             keep: need == Need::Unusable,
             step: first_step(need),
         }

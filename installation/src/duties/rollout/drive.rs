@@ -1,4 +1,8 @@
-//! The duty of keeping this machine's settings those of the installation.
+//! The I/O of the duty that applies the installation's shared settings on this machine.
+//!
+//! [`Rollout`] compares the wanted settings with the settings in use, and passes them to `plan.rs` with the node's health.
+//! It then reloads the settings, or asks every hub for a *turn* to restart and makes the node restart. In each round it
+//! also publishes this machine's report, from which the hubs decide whose turn it is.
 
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
@@ -27,7 +31,7 @@ use crate::{
     },
 };
 
-/// How often settings that wait are checked again. A port may have been taken or released.
+/// How often settings that are not applied yet are checked again. A port may have been taken or released meanwhile.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Rollout {
@@ -97,7 +101,9 @@ impl Duty for Rollout {
                 .filter(|hub| hub.is_home())
                 .and_then(|_| driver.with_reports(|reports, at| reports.find_problem(at))),
         };
-        if let Some(hub) = hub.filter(|_| self.planner.may_ask_for_turn(&facts)) {
+        if let Some(hub) = hub
+            && self.planner.may_ask_for_turn(&facts)
+        {
             facts.is_paused = hub.is_paused().await;
         }
         Ok(facts)
@@ -179,7 +185,7 @@ impl StandingDuty for Rollout {
 }
 
 impl Rollout {
-    /// Creates the duty. It notifies `must_restart` when `node` has to restart for new settings.
+    /// Creates the duty. The duty notifies `must_restart` when `node` has to restart for new settings.
     pub(crate) fn new(
         driver: Arc<Driver>,
         node: Arc<dyn LocalNode>,
@@ -240,7 +246,12 @@ impl Rollout {
                 .map(|speed| u32::try_from(speed.sync_time.as_millis()).unwrap_or(u32::MAX)),
             overrides: self.overrides.clone(),
             enforced: self.enforced,
-            missed_removal: self.driver.local.missed_removals().pop().map(|it| it.key),
+            missed_removal: self
+                .driver
+                .local
+                .missed_removals()
+                .pop()
+                .map(|removal| removal.key),
         }
     }
 
@@ -280,13 +291,13 @@ impl Rollout {
         Ok(())
     }
 
-    /// Never returns.
+    /// Asks the node to restart. Never returns.
     async fn restart(&self) {
         self.must_restart.notify_one();
         pending().await
     }
 
-    /// Only the home's hub accepts or rejects this.
+    /// Asks all hubs to move the home to the region `to`. Only the home's hub accepts or rejects the request.
     async fn move_home(&self, to: &str) -> Result<(), String> {
         let mut reason = "the home does not respond".to_owned();
         for reply in self
@@ -309,7 +320,7 @@ impl Rollout {
         for hub in local.trusted_hubs(&record) {
             let request = request.clone();
             calls.push(async move {
-                // Behind NAT, a hub may not reach its own address.
+                // Call this machine's own hub directly, because behind NAT a hub may not reach its own address.
                 if hub.key == local.me.key {
                     let own = self.driver.as_hub().map_err(Refusal::unavailable)?;
                     own.serve_settings(hub, &request, false).await

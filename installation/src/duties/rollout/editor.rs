@@ -1,4 +1,7 @@
-//! Checks settings on this machine before they are stored or used.
+//! [`Editor`]: checks whether shared settings would work on this machine, before they are stored or used.
+//!
+//! A hub checks each change that an operator makes, and each machine checks new settings again before it applies them. The
+//! editor turns the values into a candidate configuration, and lets the node validate that through [`LocalNode`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,14 +21,15 @@ use crate::{
     settings::{Edit, SharedSettings, Values, arbiter::wanted_bucket, progress::Summary},
 };
 
-/// One change is checked several times: for each region, before it is stored, and before it is applied.
+/// How long a successful probe of a bucket counts. One change is checked several times: for each region, before it is
+/// stored, and before it is applied.
 const PROBE_VALIDITY: Duration = Duration::from_secs(30);
 
-/// What settings need from the node on this machine.
+/// The operations of this machine's node that the rollout of settings needs.
 #[async_trait]
 pub trait LocalNode: Send + Sync {
-    /// Checks the configuration that the node would have with these settings. If it `runs_here`, also checks that
-    /// this machine has the ports and paths.
+    /// Checks the configuration that the node would have with these settings. If the configuration `runs_here`, also checks
+    /// that this machine has the ports and paths.
     async fn check(&self, inherited: Inherited, runs_here: bool) -> Result<()>;
 
     /// Tests whether the node can use this bucket as the arbiter. Takes a few seconds.
@@ -37,10 +41,11 @@ pub trait LocalNode: Send + Sync {
     /// The settings that the machine's own file or environment overrides, with secrets hidden. Blocks.
     fn overrides(&self) -> BTreeMap<String, String>;
 
-    /// How the node is doing, apart from its etcd members.
+    /// The node's health, apart from its etcd members.
     fn health(&self) -> Health;
 
-    /// Whether etcd has the password in the hubs' file, or needs none. `None` if the users are not known now.
+    /// Whether etcd accepts the password in the hubs' password file, or needs no password. `None` if etcd's users are not
+    /// known now.
     async fn has_valid_password(&self) -> Option<bool>;
 
     /// Moves the home from this node's site to another.
@@ -51,12 +56,13 @@ pub trait LocalNode: Send + Sync {
 pub struct Editor {
     dir: Directory,
     pub(crate) node: Arc<dyn LocalNode>,
-    /// Locked while the files of a candidate exist. It has the last bucket that has passed its probe, and when.
+    /// Locked while the files of a candidate configuration exist. Contains the last bucket that has passed its probe, and
+    /// the time of that probe.
     checking: Mutex<Option<(BucketAddress, Instant)>>,
 }
 
 impl Editor {
-    /// `node` belongs to `dir`, and need not run.
+    /// Creates an editor. `node` belongs to `dir`, and need not be running.
     pub fn new(dir: Directory, node: Arc<dyn LocalNode>) -> Self {
         Self {
             dir,
@@ -65,14 +71,14 @@ impl Editor {
         }
     }
 
-    /// Chooses the settings for a start of the node: the newest that may work here.
+    /// Chooses the settings for a start of the node: the newest settings that may work on this machine.
     pub async fn prepare_start(&self) -> Result<()> {
         self.dir
             .prepare_start(async |values| self.objection(values, true).await.is_none())
             .await
     }
 
-    /// Handles a start that has failed. Returns whether the next one would have other settings.
+    /// Handles a start that has failed. Returns whether the next start would have other settings.
     pub async fn find_other_settings(&self, reason: String) -> Result<bool> {
         self.dir
             .find_other_settings(reason, async |values| {
@@ -104,7 +110,7 @@ impl Editor {
         })
     }
 
-    /// Fails if `new` has a problem in some region that `old` has not. An earlier problem must not block other changes.
+    /// Fails if `new` has a problem in some region that `old` does not have. An earlier problem must not block other changes.
     pub(crate) async fn check_change(
         &self,
         old: &SharedSettings,
@@ -159,8 +165,8 @@ impl Editor {
         result.err().map(|error| format!("{error:#}"))
     }
 
-    /// Probes the bucket that `values` name as the arbiter, unless the node has accepted it before. An outage of that bucket
-    /// must not block other changes.
+    /// Probes the bucket that `values` name as the arbiter, unless the node already uses that bucket in its settings. An
+    /// outage of a bucket in use must not block other changes.
     async fn check_new_bucket(
         &self,
         values: &Values,
@@ -184,7 +190,7 @@ impl Editor {
     }
 }
 
-/// Returns `None` unless `file` starts with a certificate.
+/// Whether the certificate in `file` is valid now. Returns `None` unless `file` starts with a certificate.
 fn is_valid_now(file: &toml::Value) -> Option<bool> {
     let text = BASE64_STANDARD.decode(file.as_str()?).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&text).ok()?;

@@ -1,4 +1,14 @@
-//! Decides when the machine reloads, restarts or goes back.
+//! Decides when a machine reloads new settings, restarts for them, or goes back to its previous settings. It does no I/O.
+//!
+//! 1. The machine reloads whatever part of the new settings needs no restart.
+//! 2. For the rest, it asks every hub for a *turn*, so that only one machine restarts at a time. During an outage it skips
+//!    the turn, because the change is probably meant to end the outage.
+//! 3. If its site is the home and cannot serve without this machine, it first moves the home to another site, a *stand-in*.
+//! 4. The node restarts. The new settings are now on *trial*.
+//! 5. Once the node has served for a few seconds, the home returns, and the trial ends. If the settings break the node, the
+//!    node restarts with the previous settings.
+//!
+//! A machine never restarts for settings that have failed its own check, or that have already failed in a trial there.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,16 +28,16 @@ use crate::{
 
 const PASSWORD: &str = "home.password_file";
 
-/// How a node is doing. The texts say why.
+/// The health of a node. Each text gives the reason.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// It does everything that it should.
+    /// The node does everything that it should.
     Good,
-    /// It serves, but cannot stand in for another machine.
+    /// The node serves, but cannot stand in for another machine.
     Degraded(String),
-    /// Its clients cannot write.
+    /// The node's clients cannot write.
     Down(String),
-    /// The same, because of its settings.
+    /// The node's clients cannot write, and its settings are the cause.
     Broken(String),
 }
 
@@ -50,25 +60,25 @@ pub(crate) struct Facts {
     pub(crate) health: Health,
     /// See [`stand_ins`].
     pub(crate) stand_ins: Vec<String>,
-    /// Asked only if [`Planner::may_ask_for_turn`].
+    /// Whether an operator has paused failover. This is checked only if [`Planner::may_ask_for_turn`].
     pub(crate) is_paused: bool,
     /// On the home's hub, a problem with the settings of the whole installation.
     pub(crate) shared_problem: Option<String>,
 }
 
-/// Steps are logged, so they contain no values of settings.
+/// A step of the rollout. Steps are logged, so they must contain no values of settings.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
     /// Applies [`Applied::reloadable`].
     Reload,
     AskForTurn,
-    /// Reports the restart to the hubs, and stores it.
+    /// Reports the restart to the hubs, and stores on disk that it has begun.
     BeginRestart(Restart),
     /// Moves the home to this region for the time of the restart.
     MoveHome(String),
     /// Gives the restart up, and reports this error.
     CancelRestart(String),
-    /// Has the error if the home could not be moved.
+    /// Restarts the node. Contains the error if the home could not be moved first.
     Restart(Option<String>),
     /// Restarts with the previous settings.
     Revert(String),
@@ -89,11 +99,11 @@ pub(crate) enum Outcome<'a> {
 
 pub(crate) struct Planner {
     started: Instant,
-    /// Whether the node serves, and since when that is so.
+    /// Whether the node serves, and when that has last changed.
     serving: (bool, Instant),
-    /// The wanted settings, and when they have arrived.
+    /// The digest of the wanted settings, and when those settings have arrived.
     wanted: (Digest, Instant),
-    /// The hubs' answer, until the next step.
+    /// The hubs' answer to the request for a turn. It is used by the next step only.
     turn: Option<Result<(), TurnRefusal>>,
     /// Why the machine has last had to wait.
     refusal: TurnRefusal,
@@ -104,7 +114,7 @@ pub(crate) struct Planner {
 
 /// A restart that has begun.
 struct Handover {
-    /// The sites that may take the home, the next one first. Empty once one has it.
+    /// The sites that may take over the home, with the next site to try first. Empty once a site has taken over.
     stand_ins: Vec<String>,
     first_attempt: Option<Instant>,
     failure: Option<String>,
@@ -126,11 +136,14 @@ impl Facts {
     }
 }
 
-/// Returns the other sites, if that of `me` is the `home` and cannot serve without `me`.
+/// Returns the sites that can stand in as the home while `me` restarts.
+///
+/// The list is empty unless the site of `me` is the `home`, and cannot serve without `me`.
 pub(crate) fn stand_ins(record: &Record, me: &Machine, home: Option<&str>) -> Vec<String> {
     let needed = if me.is_external { 2 } else { 3 };
     let is_home = me.role == Role::Site && home == Some(&me.region);
-    // Until the operator has turned on automatic failover, clients may still use an adopted cluster directly.
+    // An adopted cluster stays the home until the operator has turned on automatic failover, because clients may still use
+    // that cluster directly.
     let must_stay = me.is_external && !record.has_arbiter();
     if !is_home || must_stay || record.site(&me.region).count() >= needed {
         return Vec::new();
@@ -168,7 +181,7 @@ impl Planner {
         }
     }
 
-    /// Whether the hub may depend on a previous password, which is only in its memory.
+    /// Whether the hub may still depend on a previous password, which is only in its memory and would be lost in a restart.
     pub(crate) fn is_password_unconfirmed(&self) -> bool {
         self.is_password_unconfirmed
     }
@@ -230,8 +243,10 @@ impl Planner {
         if let Some(handover) = &mut self.handover {
             return (RolloutProgress::Restarting, handover.next(facts, now));
         }
-        // The home must not return to settings that have been taken back. The machine still has its turn.
-        let awaits_home = applied.restart.is_some_and(|it| it.returns_home) && health.is_serving();
+        // The machine still has its turn while it waits for the home to return. If the settings have changed again
+        // meanwhile, it restarts at once, because the home must not return to settings that have been taken back.
+        let awaits_home =
+            applied.restart.is_some_and(|restart| restart.returns_home) && health.is_serving();
         if facts.needs_restart()
             && (turn == Some(Ok(())) || awaits_home || self.is_urgent(facts, now))
         {
@@ -274,11 +289,14 @@ impl Planner {
         }
     }
 
-    /// A change that is made during an outage is meant to end it, and nothing is left to protect. A gateway that has been
-    /// running still has a replica to lose.
+    /// Whether the machine restarts without a turn.
+    ///
+    /// A change that is made during an outage is meant to end the outage, and there is no service left to protect. The
+    /// exception is a gateway that has been serving since its start, because it still has a replica to lose.
     fn is_urgent(&self, facts: &Facts, now: Instant) -> bool {
         let (is_serving, since) = self.serving;
-        // An operator may see an outage before the node does. But the change may also be its cause.
+        // A change that arrived shortly before the outage also counts, because an operator may see an outage before the
+        // node does. But if another machine is trying the change, the change may be the outage's cause.
         let head_start = if facts.is_tried_elsewhere {
             Duration::ZERO
         } else {
@@ -290,7 +308,7 @@ impl Planner {
             && (facts.role != Role::Gateway || since == self.started)
     }
 
-    /// Reports what is wrong while there is no step.
+    /// Returns what to report while there is no step to take: a problem, or nothing.
     fn rest(&self, facts: &Facts) -> Next<Step> {
         if self.is_password_unconfirmed {
             return Next::Wait(TurnRefusal::UnconfirmedPassword.to_string());
@@ -298,7 +316,7 @@ impl Planner {
         facts.shared_problem.clone().map_or(Next::Idle, Next::Wait)
     }
 
-    /// `refused` is the hubs' answer, if they have just given one.
+    /// Asks for a turn, or reports why the machine waits. `refused` is the hubs' refusal, if they have just given one.
     fn wait_for_turn(&mut self, facts: &Facts, refused: Option<TurnRefusal>) -> Next<Step> {
         let stays = |key: &str| facts.wanted.get(key) == facts.applied.values.get(key);
         self.refusal = match refused {
@@ -349,7 +367,8 @@ impl Planner {
             Health::Down(reason) if is_trial && is_overdue && was_serving => {
                 Some(Step::Revert(reason.clone()))
             }
-            Health::Down(_) | Health::Broken(_) => is_overdue.then_some(Step::Confirm),
+            Health::Down(_) | Health::Broken(_) if is_overdue => Some(Step::Confirm),
+            Health::Down(_) | Health::Broken(_) => None,
             _ if unchanged_for < SETTLE_TIME => None,
             _ if returns_home && unchanged_for < OUTAGE_AFTER * 2 => Some(Step::ReturnHome),
             Health::Good | Health::Degraded(_) => Some(Step::Confirm),
@@ -365,12 +384,14 @@ impl Handover {
         let first_attempt = *self.first_attempt.get_or_insert(now);
         match self.failure.take() {
             None => Next::Do(Step::MoveHome(region.clone())),
-            // A refusal that lasts may be due to this very change, such as a standby with lower limits.
+            // Try the next site, but only for a limited time. A refusal that lasts may be due to this very change, such as
+            // a standby with lower limits.
             Some(_) if now - first_attempt < OUTAGE_AFTER => {
                 self.stand_ins.rotate_left(1);
                 Next::Idle
             }
-            // The other site has the home and cannot serve it, perhaps because of these settings.
+            // The move has failed, but this site is no longer the home. So the other site has the home and cannot serve
+            // it, perhaps because of these settings.
             Some(error) if facts.stand_ins.is_empty() => Next::Do(Step::CancelRestart(format!(
                 "the rollout waits. If the last change is the cause, take it back: see `{}`: {error}",
                 Advice::ConfigShow

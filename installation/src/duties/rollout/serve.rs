@@ -1,4 +1,7 @@
-//! The hub's side of a [`SettingsRequest`].
+//! Handles a [`SettingsRequest`] at a hub: showing or changing the shared settings, and the steps of a rolling restart.
+//!
+//! `meridian config` shows and edits the settings. A machine that has to restart for new settings asks for its turn, and
+//! may ask the home's hub to move the home for the time of the restart.
 
 use std::sync::Arc;
 
@@ -16,7 +19,7 @@ use crate::{
     },
 };
 
-/// What a hub needs for these requests. It exists once the node runs.
+/// The hub's state for requests about settings. It exists once the node runs.
 pub(crate) struct SettingsServer {
     editor: Arc<Editor>,
     editing: Mutex<()>,
@@ -83,7 +86,7 @@ impl HubMachine {
         let machines = self.machines(server);
         let is_retry = machines
             .iter()
-            .any(|one| matches!(one.progress, RolloutProgress::Failed(_)));
+            .any(|machine| matches!(machine.progress, RolloutProgress::Failed(_)));
         let old = exchange.current();
         let mut new = (*old).clone();
         let changes = new
@@ -109,7 +112,8 @@ impl HubMachine {
             }
         }
         Ok(Summary {
-            // Reports on the earlier settings do not count after the change, so a restart shows only before it.
+            // Take the home from the state before the change. Afterwards, the reports on the earlier settings no longer
+            // count, so a restart in progress would not show.
             home: self.settled_home(&machines),
             ..self.summary(server, &new, changes)
         })
@@ -135,9 +139,11 @@ impl HubMachine {
     fn settled_home(&self, machines: &[MachineSummary]) -> Option<String> {
         let is_restarting = machines
             .iter()
-            .any(|one| one.progress == RolloutProgress::Restarting);
-        let home = self.hub.newest_home().filter(|_| !is_restarting);
-        home.map(|(_, region)| region)
+            .any(|machine| machine.progress == RolloutProgress::Restarting);
+        if is_restarting {
+            return None;
+        }
+        self.hub.newest_home().map(|(_, region)| region)
     }
 
     fn machines(&self, server: &SettingsServer) -> Vec<MachineSummary> {

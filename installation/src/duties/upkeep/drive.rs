@@ -1,4 +1,9 @@
-//! The duties of applying the record, of renewing the certificate, and of changing the record without an operator.
+//! The I/O of three small duties that keep a machine in step with the record (the installation's list of machines).
+//!
+//! - [`Configuration`] applies each new record: first to the etcd members, and then to the hub and the links.
+//! - [`Certificate`] renews the node's certificate when it is due, or when the record calls for another issuer.
+//! - [`RecordUpkeep`] runs on hubs. It makes the changes of the record that need no operator, such as repeating a removal
+//!   that a recovery has undone. It also ends the *suspension* of a hub that has missed the removal of another hub.
 
 use std::sync::Arc;
 
@@ -82,7 +87,8 @@ impl Duty for Configuration {
     async fn perform(&mut self, step: ConfigurationStep, _: &ConfigurationFacts) -> Result<()> {
         match step {
             ConfigurationStep::ConfigureMembers => self.local.while_unchanged(|record| {
-                // The hub must not serve an earlier epoch from the cluster that a recovery is about to start.
+                // Raise the hub's epoch before the members start. The hub must not serve an earlier epoch from the cluster
+                // that a recovery is about to start.
                 if let Some(hub) = self.driver.hub.get() {
                     hub.observe_epoch(record.recovery_epoch());
                 }
@@ -130,7 +136,7 @@ impl Certificate {
 
 #[async_trait]
 impl Duty for Certificate {
-    /// Why it should be renewed.
+    /// Why the certificate should be renewed, or `None` if it is valid.
     type Facts = Option<String>;
     type Step = ();
 
@@ -167,7 +173,8 @@ impl StandingDuty for Certificate {
 pub(crate) struct RecordUpkeep {
     machine: HubMachine,
     records: watch::Receiver<Arc<Record>>,
-    /// The hub's newest epoch when it has learned that it is suspended. No removed hub can have begun a later one.
+    /// The hub's newest epoch at the moment when it learned of its suspension. No removed hub can have made it follow a
+    /// later epoch.
     epoch_when_suspended: Option<Epoch>,
 }
 
@@ -180,7 +187,10 @@ impl RecordUpkeep {
         }
     }
 
-    /// Drops what a removed hub may have sent this suspended one, and ends the suspension.
+    /// Ends this hub's suspension, after discarding whatever a removed hub may have sent it.
+    ///
+    /// The hub replaces its settings with those of a trusted hub. It stays suspended if it has followed a move of the home
+    /// that the other hubs have not followed.
     async fn catch_up(&self, record: &Record) -> Result<()> {
         let HubMachine { local, hub, .. } = &self.machine;
         let suspended_in = record
@@ -190,10 +200,10 @@ impl RecordUpkeep {
             .recovery_epoch()
             .max(suspended_in.unwrap_or(Epoch::ZERO));
         let mut others = local.trusted_hubs(record);
-        others.retain(|other| other.key != local.me.key);
+        others.retain(|peer| peer.key != local.me.key);
         let mut answer = None;
-        for other in &others {
-            if let Ok(reply) = local.call(other, &HubRequest::CatchUp).await {
+        for peer in &others {
+            if let Ok(reply) = local.call(peer, &HubRequest::CatchUp).await {
                 answer = reply.settings.zip(reply.outlook);
                 break;
             }
@@ -217,9 +227,9 @@ impl RecordUpkeep {
             local.change(&**hub, Commit::Normal, resume).await?;
             return Ok(());
         }
-        // It has no link to the home yet.
-        for other in others {
-            if let Ok(reply) = local.call(other, &HubRequest::Resume).await {
+        // A suspended hub has no link to the home, so another hub has to make the change.
+        for peer in others {
+            if let Ok(reply) = local.call(peer, &HubRequest::Resume).await {
                 return Ok(local.adopt(reply.record.context("the hub sent no record")?)?);
             }
         }
@@ -239,7 +249,8 @@ impl Duty for RecordUpkeep {
     async fn observe(&mut self) -> Result<RecordFacts> {
         let HubMachine { driver, local, hub } = &self.machine;
         self.records.mark_unchanged();
-        // A hub may have failed between its write to etcd and its response.
+        // Read the record from etcd. Another hub may have failed between its write to etcd and its response, so that no
+        // machine has that record yet.
         if hub.is_home()
             && let Ok(Err(error)) =
                 timeout(CHANGE_TIMEOUT, local.read(&**hub, Durability::Standby)).await
@@ -250,8 +261,11 @@ impl Duty for RecordUpkeep {
         let is_suspended = record
             .machine(&local.me.key)
             .is_some_and(|me| me.state.suspended_in.is_some());
-        self.epoch_when_suspended =
-            is_suspended.then(|| self.epoch_when_suspended.unwrap_or(self.machine.epoch()));
+        self.epoch_when_suspended = if is_suspended {
+            Some(self.epoch_when_suspended.unwrap_or(self.machine.epoch()))
+        } else {
+            None
+        };
         let member = *driver.members.site.borrow();
         let is_current = member.generation == Some(record.generation(Kind::Site, &local.me.region));
         Ok(RecordFacts {
@@ -266,7 +280,11 @@ impl Duty for RecordUpkeep {
             record,
             me: local.me.clone(),
             home: self.machine.home(),
-            lacks_peers_since: member.lacks_peers_since.filter(|_| is_current),
+            lacks_peers_since: if is_current {
+                member.lacks_peers_since
+            } else {
+                None
+            },
         })
     }
 
@@ -296,7 +314,7 @@ impl Duty for RecordUpkeep {
             }
             RecordStep::DropGateways(keys) => {
                 let change = |record: &mut Record| {
-                    record.drop_gateways(|one| keys.contains(&one.key));
+                    record.drop_gateways(|gateway| keys.contains(&gateway.key));
                     Ok(())
                 };
                 local.change(&**hub, Commit::Normal, change).await?;

@@ -1,4 +1,8 @@
-//! Decides which of the small duties is due.
+//! Decides the steps of two small duties. It does no I/O.
+//!
+//! - [`configure`] decides when a new record (the installation's list of machines) is applied to the etcd members, and when
+//!   to the hub and the links.
+//! - [`maintain_record`] decides which change of the record a hub makes without an operator.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,10 +15,12 @@ use crate::{
     record::{Machine, Record, removal::Removal},
 };
 
-/// How long the only machine of a site waits for members that were removed. Longer than they take to leave.
+/// How long the only remaining machine of a site waits for the members of removed machines. This is longer than they take
+/// to leave the cluster.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
-/// How long a transient gateway stays in the record without contact. One that runs has contact twice a minute.
+/// How long a transient gateway (one that has joined with a reusable token) stays in the record without contact. A running
+/// gateway has contact twice a minute.
 pub(crate) const GONE_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) struct ConfigurationFacts {
@@ -41,7 +47,8 @@ pub(crate) fn configure(facts: &ConfigurationFacts) -> Next<ConfigurationStep> {
     if !Arc::ptr_eq(&facts.newest, &facts.of_members) {
         return Next::Do(ConfigurationStep::ConfigureMembers);
     }
-    // The hub must not start the epoch of a recovery in the cluster that this recovery replaces.
+    // Reconfigure the hub only when the member runs in the record's generation. The hub must not start the epoch of a
+    // recovery in the cluster that this recovery replaces.
     let generation = facts.of_members.generation(Kind::Site, &me.region);
     let is_current = facts
         .active_generation
@@ -68,7 +75,7 @@ pub(crate) struct RecordFacts {
     pub(crate) home: Option<String>,
     /// Since when this machine's member of the site's cluster has waited for other members.
     pub(crate) lacks_peers_since: Option<Instant>,
-    /// Asked only while it waits.
+    /// Whether an operator has paused repairs. This is checked only while the member waits for other members.
     pub(crate) is_paused: bool,
     /// When the home's hub last had contact with each transient gateway. Empty on other hubs.
     pub(crate) gateway_contacts: BTreeMap<PublicKey, Instant>,
@@ -76,7 +83,7 @@ pub(crate) struct RecordFacts {
 
 #[derive(Debug)]
 pub(crate) enum RecordStep {
-    /// Replaces this suspended hub's settings with another one's, and ends the suspension.
+    /// Replaces this suspended hub's settings with those of another hub, and ends the suspension.
     CatchUp,
     CreateSecrets,
     Remove(Vec<Removal>),
@@ -90,7 +97,7 @@ pub(crate) enum RecordStep {
 pub(crate) fn maintain_record(facts: &RecordFacts, now: Instant) -> Next<RecordStep> {
     let RecordFacts { record, me, .. } = facts;
     let is_standby = facts.home.as_ref().is_some_and(|home| *home != me.region);
-    // No other machine can continue the old cluster, so this needs no operator.
+    // A site's only machine may rebuild the cluster without an operator, because no other machine can continue the old cluster.
     let is_abandoned = record.site(&me.region).count() == 1
         && facts
             .lacks_peers_since

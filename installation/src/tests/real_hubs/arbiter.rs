@@ -1,4 +1,5 @@
-//! Changes the arbiter between a witness and a bucket, while a client writes (decision 0055).
+//! Changes the arbiter between an etcd cluster with a witness and a bucket, with real hubs and while a client writes
+//! (decision 0055).
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ impl Installation<'_> {
         driver.exchange.merge(&settings)
     }
 
-    /// Does the part of the rollout duty, which this simulation does not run: each machine accepts its settings.
+    /// Makes each machine accept its settings. The rollout duty normally does that, but this simulation does not run that duty.
     fn accept_settings(&self) {
         let present = self.world.lock().present();
         for host in present {
@@ -79,7 +80,7 @@ impl Installation<'_> {
         Ok(())
     }
 
-    /// Waits until all running hubs use the `expected` arbiter, and that records a standby as in sync.
+    /// Waits until all running hubs use the `expected` arbiter, and that arbiter records a standby as in sync.
     async fn expect_arbiter(&self, expected: InUse) -> Result<()> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
@@ -175,7 +176,7 @@ fn former_home_that_a_recovery_has_left_out_gets_no_lease_from_its_bucket() -> R
         let world = installation.world;
         installation.set_bucket(0, Some(FIRST))?;
         installation.expect_arbiter(InUse::Bucket(FIRST)).await?;
-        // The standby would otherwise take over, and record that in the bucket.
+        // Pause failover. The standby would otherwise take over, and record that in the bucket.
         let home = installation.site(0).context("it does not run")?;
         let paused = world
             .lock()

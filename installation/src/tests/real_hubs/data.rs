@@ -1,4 +1,6 @@
-//! Real keys for the model's clusters. Each cluster is an embedded home, and a write of the model is a copy of its disk.
+//! Gives the simulation's model of etcd real keys, so that real hubs can run against it.
+//!
+//! Each simulated cluster is backed by an embedded home. Each write in the model corresponds to a copy of that home's disk.
 
 use std::{
     collections::BTreeMap,
@@ -31,13 +33,13 @@ const LATENCY: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(in crate::tests) struct Data {
-    /// Has the files that the hubs read and write themselves.
+    /// The directory for the files that the hubs read and write themselves.
     pub(super) dir: tempfile::TempDir,
-    /// It stands for every bucket, because no two objects have the same name.
+    /// One store serves as every bucket, because no two objects have the same name.
     pub(super) bucket: Arc<dyn meridian_bucket::ConditionalStore>,
-    /// By cluster.
+    /// The embedded homes, by the index of their cluster.
     servers: BTreeMap<usize, Server>,
-    /// By write.
+    /// The copies of the disks, by the index of their write.
     disks: BTreeMap<usize, MemoryDisk>,
     started: Instant,
 }
@@ -52,7 +54,8 @@ struct Server {
 impl Data {
     pub(in crate::tests) fn new() -> std::io::Result<Self> {
         Ok(Self {
-            // Virtual time stands still during each sync of a file, which takes much longer on a disk.
+            // Prefer a file system in memory. Virtual time stands still during each sync of a file, which takes much
+            // longer on a disk.
             dir: tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?,
             bucket: meridian_bucket::in_memory(),
             servers: BTreeMap::new(),
@@ -98,7 +101,7 @@ impl State {
             let disk = disks
                 .get(&head)
                 .map_or_else(MemoryDisk::with_full_history, MemoryDisk::restored);
-            // It outlives the machine that has called it first.
+            // The embedded home gets its own process, so that it outlives the machine that has called it first.
             let process = Process::new(format!("cluster {cluster}"), [0; 4].into());
             let home =
                 process.enter(|| EmbeddedHome::open(&disk, Vec::new(), &TaskGroup::root("etcd")));
@@ -109,13 +112,13 @@ impl State {
     }
 }
 
-/// A hub's connection to the member on `host`. Messages pass only while that is part of a quorum.
+/// A hub's connection to the member on `host`. Messages pass only while that member is part of a quorum.
 #[derive(Clone)]
 pub(super) struct Client {
     env: Env,
     host: usize,
     kind: Kind,
-    /// When the member that it has last reached had started.
+    /// The start time of the member process that this connection has last reached.
     connected: Arc<AtomicU64>,
 }
 

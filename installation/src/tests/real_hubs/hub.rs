@@ -1,4 +1,4 @@
-//! A machine's real hub, started from its layout as the binary starts it.
+//! Starts the real hub of a simulated machine from the machine's layout, in the same way as the binary does.
 
 use std::{
     fs,
@@ -104,8 +104,12 @@ impl Env {
             return Arbiter::in_bucket(bucket.generation, self.connect_bucket(bucket));
         }
         let state = self.state.lock();
-        let seats = record.arbiter().filter(|_| record.uses_arbiter_cluster);
-        let hosts = seats.filter_map(|seat| {
+        let seats: Vec<_> = if record.uses_arbiter_cluster {
+            record.arbiter().collect()
+        } else {
+            Vec::new()
+        };
+        let hosts = seats.into_iter().filter_map(|seat| {
             state
                 .hosts
                 .iter()
@@ -174,7 +178,7 @@ impl Env {
     }
 }
 
-/// A [`SiteHub`], except where that needs etcd's database file or its ports.
+/// A [`SiteHub`], except for the operations that need etcd's database file or its ports.
 struct RealHub {
     inner: SiteHub,
     env: Env,

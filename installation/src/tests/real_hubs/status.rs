@@ -1,4 +1,4 @@
-//! Checks what the status shows for every loss, from the reports of the real hubs and duties.
+//! Checks what `meridian status` shows for every loss of machines, from the reports of the real hubs and duties in the simulation.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +17,7 @@ use crate::{
     tests::{SHAPES, check_all, sample, secs},
 };
 
-/// Longer than any verdict asks to wait.
+/// How long each loss lasts before the check. This is longer than any wait that the status's verdict asks for.
 const OUTAGE_SECONDS: u64 = 20;
 
 #[test]
@@ -39,7 +39,7 @@ fn check_losses(counts: RangeInclusive<u32>) -> Result<()> {
     let mut results = Vec::new();
     for shape in SHAPES {
         let hubs: usize = shape.0.iter().sum();
-        // A hub must be left to ask.
+        // Skip the sets that lose all hubs, because one hub must be left to ask.
         let sets = (1..1_u32 << shape.machines()).filter(|set| {
             (set.trailing_ones() as usize) < hubs && counts.contains(&set.count_ones())
         });
@@ -137,7 +137,7 @@ impl Installation<'_> {
                 .record()
                 .machines
                 .iter()
-                .map(|one| listed(one, running.contains(&one.key)))
+                .map(|entry| listed(entry, running.contains(&entry.key)))
                 .collect();
             let document = Ok(serde_json::to_string(&status)?);
             observation.add(
@@ -165,7 +165,11 @@ fn listed(machine: &crate::Machine, runs: bool) -> ListedMachine {
         host: machine.host.to_string(),
         in_arbiter: machine.state.in_arbiter,
         has_started: true,
-        is_reachable: (machine.role == Role::Witness).then_some(runs),
+        is_reachable: if machine.role == Role::Witness {
+            Some(runs)
+        } else {
+            None
+        },
         ..ListedMachine::default()
     }
 }
@@ -199,7 +203,8 @@ fn check(overview: &Overview, lost: &[String]) -> Result<()> {
         .any(|text| text.starts_with("the arbiter"));
     let mut figures = overview.key_figures.iter();
     ensure!(
-        !blames_arbiter || figures.all(|it| it.label != "Arbiter" || it.level != Level::Ok),
+        !blames_arbiter
+            || figures.all(|figure| figure.label != "Arbiter" || figure.level != Level::Ok),
         "the header contradicts it"
     );
     Ok(())

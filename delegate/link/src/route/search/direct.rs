@@ -1,11 +1,16 @@
-//! The part of a search that gets one TCP connection without a detour.
+//! The part of a path search that gets one TCP connection to a machine without a detour through another region. It does no I/O.
 //!
-//! Without a load balancer, it opens one connection. A balancer gives each connection to any machine of the site, even
-//! a dead one, and a machine that is not the destination passes the connection on. So the attempt opens several
-//! connections at once, and prefers one that has reached the destination itself. That connection survives the loss of
-//! any other machine. While none has succeeded, each further round adds one connection.
+//! Without a load balancer, the attempt opens one connection. A load balancer gives each connection to any machine of the
+//! site, even to a dead machine. A machine that is not the destination (a *sibling*) passes the connection on. So the
+//! attempt works in rounds:
 //!
-//! A machine that has been silent gets only one connection. More would keep an overloaded site from recovering.
+//! 1. The first round opens several connections at once.
+//! 2. A connection that has reached the destination itself wins, because it survives the loss of any other machine.
+//! 3. A connection through a sibling is used if no better connection arrives shortly afterwards.
+//! 4. While no connection has succeeded, each further round adds one connection.
+//!
+//! A destination that has not replied recently gets only one connection. More connections would keep an overloaded site
+//! from recovering.
 
 use tokio::time::Instant;
 
@@ -17,7 +22,7 @@ use crate::{
     timeouts::TIMEOUTS,
 };
 
-/// The rounds of connections through a load balancer, in case it keeps picking a dead machine.
+/// The number of rounds through a load balancer. Several are needed if the balancer keeps picking a dead machine.
 const ROUNDS: u32 = 4;
 
 #[derive(Debug)]
@@ -28,9 +33,11 @@ pub(super) struct DirectAttempt<C> {
     /// The connections that have no result yet.
     running: usize,
     phase: Phase,
-    /// The first connection of the rounds that leads through a sibling, while the others may still do better.
+    /// The first connection of the rounds that leads through a sibling. It is kept while the other connections may still
+    /// reach the destination itself.
     sibling: Option<Candidate<C>>,
-    /// The single connection to a silent machine, while the rounds look for a better one.
+    /// The single connection to a previously silent machine, if it leads through a sibling. It is kept while the rounds
+    /// look for a better connection.
     fallback: Option<Candidate<C>>,
 }
 
@@ -54,7 +61,7 @@ enum Phase {
     },
 }
 
-/// A connection through a sibling, which is used at `until` if there is no better one by then.
+/// A connection through a sibling, which is used at `until` if no better connection has arrived by then.
 #[derive(Debug)]
 struct Candidate<C> {
     found: Found<C>,
@@ -123,7 +130,8 @@ impl<C> DirectAttempt<C> {
                 };
             }
             (Phase::Round { number, .. }, Err(failure)) => {
-                // After any other failure, the next round waits for its time, because the balancer may be restarting.
+                // Only the last failure or `NotRunning` ends the attempt. After any other failure, the next round still
+                // waits for its timer, because the load balancer may be restarting.
                 let is_last = number == ROUNDS && self.running == 0;
                 if is_last || matches!(failure, RouteFailure::NotRunning) {
                     let fallback = self.fallback.take().map(|fallback| fallback.found);
@@ -177,7 +185,8 @@ fn first_round_width(service: Service, backends: usize) -> usize {
         _ if backends == 1 => 1,
         Service::Ping | Service::Installation => 1,
         Service::Hub | Service::Relay => backends,
-        // Unlike a link, these connections cannot move to a better path later.
+        // Unlike a link, the arbiter's connections cannot move to a better path later, so they get more chances to reach
+        // the destination itself.
         Service::ArbiterClient | Service::ArbiterPeer => backends * 2,
     }
 }

@@ -1,4 +1,5 @@
-//! Runs searches against scripted and random networks, and checks their actions. All times are in milliseconds.
+//! Tests the state machine that chooses a path to a machine. Each test runs searches against a scripted or random network,
+//! and checks which attempts start, when they start, and the outcome. All times are in milliseconds.
 
 use std::{io, time::Duration};
 
@@ -60,7 +61,7 @@ impl Run {
         match &self.outcome {
             Outcome::Connection(Err(error)) => error.to_string(),
             Outcome::Link(Err(error)) => error.to_string(),
-            other => panic!("{other:?}"),
+            outcome => panic!("{outcome:?}"),
         }
     }
 
@@ -523,7 +524,7 @@ fn random_response(random: &mut Rng, operation: Operation, has_balancer: bool) -
 fn broken_rule(goal: &Goal, destination: &Destination, run: &Run) -> Option<&'static str> {
     let (time_max, current) = match goal {
         Goal::Direct => (2500, None),
-        // A tunnel and then the last of four detours both time out.
+        // In the worst case, a tunnel times out, and then the last of four detours times out.
         Goal::Stream => (1000 + 5000 + 1900 + 5000, None),
         Goal::Link { current, .. } => (3000, current.clone()),
     };
@@ -543,7 +544,8 @@ fn broken_rule(goal: &Goal, destination: &Destination, run: &Run) -> Option<&'st
         Operation::Connect(Via::AnyDetour) => !is_link && destination.detours > 0,
         Operation::Connect(Via::Tunnel) => matches!(goal, Goal::Stream) && destination.has_tunnel,
     };
-    // A direct connection may still wait for a better one, and a link's connection needs its handshake.
+    // Other successes need not end the search: a direct connection may wait for a better connection, and a link's
+    // connection still needs its handshake.
     let ends_search = |operation: Operation| match operation {
         Operation::Handshake(_) => true,
         Operation::Connect(via) => !is_link && via != Via::Direct,

@@ -1,4 +1,4 @@
-//! A node, a hub and a scripted home.
+//! The fixture for the tests of calls: a node, a hub, and a home whose responses the test controls.
 
 use std::sync::{
     Arc,
@@ -45,7 +45,7 @@ impl Drop for DropCounter {
     }
 }
 
-/// Puts hang, transactions fail, and other calls echo their request.
+/// A home in which puts hang, transactions fail, and other calls echo their request.
 pub(super) struct ScriptedHome {
     pub(super) calls: Mutex<Vec<Call>>,
     pub(super) dropped: Arc<AtomicUsize>,

@@ -1,4 +1,4 @@
-//! Streaming calls.
+//! Tests streaming calls between a node and its hub: order, errors, cancellation, and the limits on unread data.
 
 use std::sync::atomic::Ordering;
 
@@ -169,8 +169,8 @@ async fn an_unread_stream_on_a_shared_connection_is_read_and_then_cancelled() {
     };
     let _unread = open(Method::LeaseKeepAlive).await.unwrap();
     eventually("the call is cancelled", || fixture.scripted.dropped() == 1).await;
-    let mut other = open(Method::Watch).await.unwrap().messages;
-    assert_eq!(other.next().await.unwrap().unwrap(), "x");
+    let mut watch = open(Method::Watch).await.unwrap().messages;
+    assert_eq!(watch.next().await.unwrap().unwrap(), "x");
 }
 
 #[tokio::test]

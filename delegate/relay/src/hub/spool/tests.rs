@@ -1,4 +1,5 @@
-//! Database downloads from a scripted home, over real links.
+//! Tests how a hub serves the home's database file: resuming, sharing one snapshot, and authorization. The home is
+//! scripted, and the links are real.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -33,7 +34,7 @@ struct Part {
 }
 
 struct DatabaseHome {
-    /// Includes the hash.
+    /// The contents of a snapshot, including the hash at its end.
     database: Bytes,
     /// The number of parts that may be sent.
     gate: watch::Sender<usize>,
@@ -255,10 +256,10 @@ async fn interrupted_download_resumes_without_a_second_snapshot() {
 async fn readers_share_a_snapshot_while_it_arrives() {
     let fixture = Fixture::new();
     fixture.home.gate.send_replace(70);
-    let (one, _a) = fixture.client();
-    let (other, _b) = fixture.client();
-    let mut first = download(&one, None).await.unwrap();
-    let mut second = download(&other, None).await.unwrap();
+    let (first_client, _a) = fixture.client();
+    let (second_client, _b) = fixture.client();
+    let mut first = download(&first_client, None).await.unwrap();
+    let mut second = download(&second_client, None).await.unwrap();
     assert_eq!(first.id, second.id);
     let mut received = take(&mut first, 1 << 20).await.unwrap();
     assert!(received.len() < fixture.home.database.len());
@@ -273,7 +274,7 @@ async fn readers_share_a_snapshot_while_it_arrives() {
 async fn failed_snapshot_is_restarted() {
     let fixture = Fixture::new();
     fixture.home.fail_after.store(50, Ordering::SeqCst);
-    // The failure resets the stream, which discards an unread reply. Delay it until the download has started.
+    // The failure resets the stream, which discards an unread reply. Delay the failure until the download has started.
     fixture.home.gate.send_replace(50);
     let (client, _tasks) = fixture.client();
     let mut first = download(&client, None).await.unwrap();

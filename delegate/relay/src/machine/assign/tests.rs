@@ -1,4 +1,4 @@
-//! One scenario for each rule of the assigner.
+//! Tests the hub's choice of each region's delegate (the node that relays the log there), with one scenario for each rule.
 
 use super::*;
 use crate::machine::TICK;
@@ -100,7 +100,7 @@ impl Harness {
 const SECOND: Duration = Duration::from_secs(1);
 const NONE: [&str; 0] = [];
 
-/// `a` is the delegate at term 10, `b` and `c` follow.
+/// Returns a region in which `a` is the delegate at term 10, and `b` and `c` are its members.
 fn three_nodes() -> Harness {
     let mut harness = Harness::new();
     assert_eq!(harness.join("a", 5, None), ["a <- a @ 10"]);

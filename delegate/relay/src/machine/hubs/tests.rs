@@ -1,4 +1,5 @@
-//! Scenarios for dialling, failover and failback.
+//! Tests a node's choice of hub: the order of dials, the change to another hub after a failure or a move, and the return to
+//! a preferred hub.
 
 use std::time::Duration;
 
@@ -234,8 +235,8 @@ fn hub_that_leads_again_is_dialled_first() {
     harness.on(Event::Moved(HubIndex(0)));
     harness.on(leaders(&[0]));
     harness.advance(600);
-    for other in [1, 2] {
-        harness.on(Event::NotHome(HubIndex(other)));
+    for standby in [1, 2] {
+        harness.on(Event::NotHome(HubIndex(standby)));
     }
     assert_eq!(harness.down(0), ["dial 0"]);
 }
@@ -278,7 +279,7 @@ fn leader_is_found_after_random_events() {
                     "use" | "close" => {
                         in_flight.remove(&hub);
                     }
-                    other => panic!("{other}"),
+                    unknown => panic!("{unknown}"),
                 }
             }
         };

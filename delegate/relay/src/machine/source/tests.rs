@@ -1,4 +1,4 @@
-//! Scenarios for the choice of log source. The node under test is `m`.
+//! Tests a node's choice between its hub and its region's delegate as the source of the log. The node under test is `m`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A simulated hub: the real assigner and window with a minimal driver.
+//! The hub of the log simulation. It runs the real delegate assigner and the real window of batches, with a minimal driver
+//! instead of QUIC.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::machine::{
 pub(crate) struct Hub {
     pub(crate) assigner: Assigner,
     pub(crate) relay: Relay,
-    /// The index of the leading hub, if it is another one.
+    /// The index of the leading hub, if that is another hub.
     leader: Option<usize>,
     encoder: Encoder,
     links: BTreeMap<ConnId, NodeName>,

@@ -1,4 +1,5 @@
-//! A simulated node: the real state machines, window and decoder with a minimal driver.
+//! A node of the log simulation. It runs the real state machines that choose a hub and a log source, the real window and
+//! the real decoder, with a minimal driver instead of QUIC.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -222,7 +223,10 @@ impl Node {
         self.relay.conn_closed(conn);
         self.members.remove(&conn);
         if let Some((name, _)) = self.delegates.remove(&conn) {
-            let is_newest = !self.delegates.values().any(|(other, _)| *other == name);
+            let is_newest = !self
+                .delegates
+                .values()
+                .any(|(delegate, _)| *delegate == name);
             if is_newest {
                 self.step(io, Event::DelegateDown(name));
             }
@@ -427,9 +431,13 @@ impl Node {
         term: Term,
     ) {
         let admitted = self.chooser.delegate_term() >= Some(term);
-        match admitted.then(|| self.relay.subscribe(io, reader, from, have)) {
-            Some(Served::Yes) => self.relay.pump(io),
-            Some(Served::Behind) | None => io.send(reader.0, Msg::Refused(reader.1)),
+        if !admitted {
+            io.send(reader.0, Msg::Refused(reader.1));
+            return;
+        }
+        match self.relay.subscribe(io, reader, from, have) {
+            Served::Yes => self.relay.pump(io),
+            Served::Behind => io.send(reader.0, Msg::Refused(reader.1)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The window and subscribers of a simulated process.
+//! The relay of a simulated hub or node: its window of log batches, and the subscribers that it sends them to.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ impl Relay {
         self.window.push(batch)
     }
 
-    /// Adds a subscriber. It gets a snapshot first if it is empty or behind the window.
+    /// Adds a subscriber. A subscriber that has no data or is behind the window gets a snapshot first.
     pub(crate) fn subscribe(
         &mut self,
         io: &mut Io<'_>,

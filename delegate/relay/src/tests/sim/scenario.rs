@@ -1,8 +1,8 @@
-//! Fault scenarios and their checks.
+//! The fault scenarios of the log simulation, and their checks.
 //!
-//! `single` injects one fault at a time. Within 2 s of its start and its end, every node that can reach a hub
-//! must apply a new revision. `chaos` overlaps faults, adds packet loss, and checks the same after all of
-//! them have ended.
+//! `single` injects one fault at a time. Within 2 s of the start and of the end of the fault, every node that can reach a
+//! hub must apply a new revision. `chaos` overlaps faults and adds packet loss, and checks the same after all faults have
+//! ended. `moves` changes the leading hub, with or without a fault.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -100,7 +100,11 @@ pub(crate) fn run_moves(seed: u64, change: impl FnOnce(&mut Layout)) -> Outcome 
 impl Scenario {
     fn moves(&mut self, rng: &mut Rng) {
         for _ in 0..rng.usize(3..7) {
-            let fault = rng.bool().then(|| self.random_fault(rng));
+            let fault = if rng.bool() {
+                Some(self.random_fault(rng))
+            } else {
+                None
+            };
             if let Some(fault) = fault {
                 self.begin(fault);
                 self.expect_recovery(&format!("{fault:?}"), Some(fault));
@@ -178,11 +182,11 @@ impl Scenario {
                 self.end(fault);
             } else {
                 let fault = self.random_fault(rng);
-                // At most one fault per process, so that ending one does not end another.
+                // Allow at most one fault per process, so that ending one fault does not end another fault too.
                 let pids = |fault: Fault| fault.pids(&self.simulator);
                 if !active
                     .iter()
-                    .any(|other| pids(*other).iter().any(|pid| pids(fault).contains(pid)))
+                    .any(|earlier| pids(*earlier).iter().any(|pid| pids(fault).contains(pid)))
                 {
                     self.begin(fault);
                     active.push(fault);
@@ -216,16 +220,16 @@ impl Scenario {
             0 => Pid(rng.usize(0..hubs)),
             _ => node,
         };
-        let other = self
+        let peers = self
             .simulator
             .pids()
             .filter(|pid| *pid != node && self.may_talk(node, *pid));
-        let other: Vec<Pid> = other.collect();
+        let peers: Vec<Pid> = peers.collect();
         match rng.u8(0..11) {
             0 | 1 => Fault::Kill(any),
             2 => Fault::Leave(any),
             3 | 4 => Fault::Pause(any),
-            5 | 6 => Fault::Cut(node, other[rng.usize(0..other.len())]),
+            5 | 6 => Fault::Cut(node, peers[rng.usize(0..peers.len())]),
             7 => Fault::CutFromRegion(node),
             8 => Fault::CutFromHubs(node),
             9 => Fault::StuckRelay(node),
@@ -287,7 +291,8 @@ impl Scenario {
         self.expect_recovery_in(what, fault, single_hub_regions);
     }
 
-    /// Nodes in the `single_hub_regions` regions must also recover if they reach a hub only through a neighbour.
+    /// Expects every node that can reach a hub to recover. In `single_hub_regions`, that includes the nodes that reach a
+    /// hub only through a neighbour.
     fn expect_recovery_in(
         &mut self,
         what: &str,
@@ -360,12 +365,12 @@ impl Scenario {
 
     fn can_receive_log(&self, pid: Pid, single_hub_regions: &BTreeSet<String>) -> bool {
         let region = |pid: Pid| &self.simulator.processes[pid.0].name.region;
-        let through = |other: Pid| {
-            other != pid
-                && region(other) == region(pid)
-                && self.is_running(other)
-                && !self.simulator.net.is_cut(pid, other)
-                && self.reaches_hub(other)
+        let through = |neighbour: Pid| {
+            neighbour != pid
+                && region(neighbour) == region(pid)
+                && self.is_running(neighbour)
+                && !self.simulator.net.is_cut(pid, neighbour)
+                && self.reaches_hub(neighbour)
         };
         let is_node = self.simulator.node(pid).is_some() && self.is_running(pid);
         let has_single_hub = single_hub_regions.contains(region(pid));

@@ -1,4 +1,4 @@
-//! The simulation's processes, clock and event queue.
+//! The core of the log simulation: its processes, its virtual clock and its queue of events.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -213,11 +213,11 @@ impl Simulator {
     }
 
     fn announce_leader(&mut self, pid: Pid) {
-        let other = self.leader.filter(|leader| *leader != pid);
+        let other_leader = self.leader.filter(|leader| *leader != pid);
         if self.is_hub(pid) && self.leader.is_some() {
             self.with(pid, |role, io| {
                 if let Role::Hub(hub) = role {
-                    hub.set_leader(io, other.map(|leader| leader.0));
+                    hub.set_leader(io, other_leader.map(|leader| leader.0));
                 }
             });
         }

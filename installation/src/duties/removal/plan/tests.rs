@@ -1,9 +1,9 @@
-//! Checks the steps of a removal, with scripted answers.
+//! Tests the plan that removes a machine from an installation: its checks and the order of its steps, with scripted answers.
 
 use super::*;
 use crate::record::tests::machine;
 
-/// Three machines in the home `us`, one in `eu`, and a witness. The last three have the seats at the arbiter.
+/// Returns three machines in the home `us`, one machine in `eu`, and a witness. The last three machines run the arbiter's members.
 fn record() -> Arc<Record> {
     let mut record = Record {
         first: "us".to_owned(),
@@ -53,7 +53,7 @@ fn steps(planner: &mut Planner, mut answer: Option<Answer>) -> Vec<Step> {
         match planner.next(answer.take().as_ref()) {
             Next::Do(step) => steps.push(step),
             Next::Idle => break,
-            other => panic!("{other:?}"),
+            unexpected => panic!("{unexpected:?}"),
         }
     }
     steps
@@ -63,7 +63,7 @@ fn steps(planner: &mut Planner, mut answer: Option<Answer>) -> Vec<Step> {
 fn end(planner: &mut Planner, answer: Option<Answer>) -> End {
     match planner.next(answer.as_ref()) {
         Next::End(end) => end,
-        other => panic!("{other:?}"),
+        unexpected => panic!("{unexpected:?}"),
     }
 }
 
@@ -261,7 +261,7 @@ fn voter_of_the_arbiter_stays_while_another_seat_is_silent() {
         );
         let answer = Answer::Holder(holder.clone().into(), responds);
         let refusal = end(&mut planner, Some(answer)).unwrap_err();
-        // A holder that responds is taking its seat, so a later attempt may succeed.
+        // If the silent holder's node responds, its member is still joining, so a later attempt may succeed.
         assert_eq!(matches!(refusal, Refusal::Unavailable(_)), responds);
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the planners and the hubs' turns of eight machines in random order, with crashes.
+//! Tests the rollout of shared settings. It runs the planners of eight machines, and the hubs' turns to restart, in random
+//! order and with crashes.
 
 use super::*;
 use crate::{
@@ -13,7 +14,7 @@ struct Node {
     applied: Applied,
     planner: Planner,
     reports: Reports,
-    /// When its process runs again.
+    /// When the node's process runs again.
     starts: Instant,
     restarts: u32,
 }
@@ -24,9 +25,9 @@ struct World {
     nodes: Vec<Node>,
     now: Instant,
     rng: fastrand::Rng,
-    /// The health of a node with the value `off`.
+    /// The health of a node whose setting has the value `off`.
     if_off: Health,
-    /// Whether only sites get new values, and the home has that health too while the first standby has it.
+    /// If set, only sites get new values, and the home has the health `if_off` for as long as the first standby has it.
     needs_standby: bool,
     /// The most nodes that have been restarting at once.
     most_restarting: usize,
@@ -64,7 +65,7 @@ impl World {
             .machines
             .clone()
             .iter()
-            .for_each(|one| record.start(&one.key));
+            .for_each(|machine| record.start(&machine.key));
         let now = Instant::now();
         let node = |_| Node {
             applied: Applied::default(),
@@ -160,7 +161,7 @@ impl World {
                 self.nodes[index].applied.restart = None;
                 false
             }
-            Next::Do(other) => panic!("{other:?}"),
+            Next::Do(unexpected) => panic!("{unexpected:?}"),
             // A crash in the first trial.
             Next::Wait(_) | Next::Idle => {
                 facts.applied.trial.is_some()
@@ -298,7 +299,7 @@ fn gateway_that_never_ends_its_turn_delays_the_others_only_for_a_while() {
         world
             .record
             .machines
-            .retain(|one| ["us/a", "ap/g"].contains(&&*one.id().to_string()));
+            .retain(|machine| ["us/a", "ap/g"].contains(&&*machine.id().to_string()));
         let [hub, gateway] = [0, 1].map(|index| &world.record.machines[index]);
         let mut reports = Reports::default();
         let report = MachineReport {
@@ -382,9 +383,11 @@ fn home_tries_each_stand_in_for_a_while_before_it_restarts() {
                 Next::Do(Step::AskForTurn) => planner.handle(Outcome::Turn(vec![Ok(())])),
                 Next::Do(Step::BeginRestart(restart)) => facts.applied.restart = Some(restart),
                 Next::Do(Step::MoveHome(region)) => {
-                    planner.handle(Outcome::Moved(
-                        (region == accepting).then_some(()).ok_or_else(error),
-                    ));
+                    planner.handle(Outcome::Moved(if region == accepting {
+                        Ok(())
+                    } else {
+                        Err(error())
+                    }));
                     facts.stand_ins.retain(|_| keeps_home);
                     tried.insert(region);
                 }
@@ -395,7 +398,12 @@ fn home_tries_each_stand_in_for_a_while_before_it_restarts() {
             None
         });
         assert_eq!((last, tried.len()), (Some(expected), 2));
-        assert!(facts.applied.restart.is_some_and(|it| it.returns_home));
+        assert!(
+            facts
+                .applied
+                .restart
+                .is_some_and(|restart| restart.returns_home)
+        );
     }
 }
 
