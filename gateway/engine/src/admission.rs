@@ -1,7 +1,16 @@
-//! Decides whether the replica serves a read, and waits until it can.
+//! Decides whether the replica may serve a read, and waits until it can.
 //!
-//! A read gets a view only if the replica is complete, its [`Reader`] may read the replica, and the
-//! guarantee of its [`Level`] holds.
+//! The replica lags behind the home, and it holds keys that not every client may read. So a frontend asks for an
+//! [`Admission`] before each read. It gets a [`View`] of the replica only if all of the following hold:
+//!
+//! 1. The replica is complete, and contains no revision that a failover is known to have lost.
+//! 2. The [`Reader`] may read the replica in the gateway's current mode.
+//! 3. The replica has reached the `floor`, the newest revision that the client has seen. This keeps a client from
+//!    going back in time.
+//! 4. The replica is as fresh as the [`Level`] requires. For a linearizable read, a *probe* fetches the home's current
+//!    revision (its *read index*) after the read has begun, and the replica must reach that revision.
+//!
+//! Otherwise the read fails, or the frontend forwards it to the home, which is always correct but slower.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -29,13 +38,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// Sees every write acknowledged before the read began.
+    /// The read sees every write that was acknowledged before it began.
     Linearizable,
-    /// Sees at least this revision.
+    /// The read sees at least this revision.
     Session(Revision),
-    /// Is at most this stale.
+    /// The read sees every write that was acknowledged more than this long ago.
     Bounded(Duration),
-    /// A consistent state, possibly old.
+    /// The read sees a consistent state, which may be old.
     Serializable,
 }
 
@@ -53,9 +62,9 @@ pub enum Reader {
 /// Where a read is served.
 #[derive(Clone, Debug)]
 pub enum Admission {
-    /// From the replica.
+    /// The replica serves the read.
     Local(View),
-    /// By the home, because the replica is incomplete or lags, or this reader may not read it.
+    /// The home must serve the read, because the replica is incomplete or lags, or because this reader may not read it.
     Forward,
 }
 
@@ -66,9 +75,9 @@ pub struct View {
     pub keyspace: Arc<SharedKeyspace>,
     /// The response header, with the replica's revision when the read was admitted.
     pub header: ResponseHeader,
-    /// [`Engine::state_epoch`] at that time.
+    /// The value of [`Engine::state_epoch`] when the read was admitted.
     pub epoch: Epoch,
-    /// The replica's staleness at that time; `Duration::MAX` if it is unknown.
+    /// The replica's staleness when the read was admitted, or `Duration::MAX` if it is unknown.
     pub staleness: Duration,
 }
 
@@ -89,7 +98,11 @@ impl Engine {
             Level::Session(revision) => self.view(reader, floor.max(revision)),
             Level::Bounded(age) => {
                 self.probes.bounded_reads.note();
-                (self.staleness()? <= age).then(|| self.view(reader, floor))?
+                if self.staleness()? <= age {
+                    self.view(reader, floor)
+                } else {
+                    None
+                }
             }
             Level::Linearizable => None,
         }
@@ -125,7 +138,9 @@ impl Engine {
         }
     }
 
-    /// Admits a read that `user` is permitted to make. For a linearizable read, etcd confirms the permissions.
+    /// Admits a read of an etcd user, whose permissions the caller has checked against the local copy.
+    ///
+    /// For a linearizable read, the probe carries the user's `token`, so that etcd confirms those permissions.
     pub async fn admit_with_token(
         self: &Arc<Self>,
         user: &Permissions,
@@ -153,7 +168,8 @@ impl Engine {
         let read = PendingRead::new(self, reader, floor, deadline);
         Ok(match read.join(probes.with_token(token)).await? {
             Ok(probe) => read.catch_up(probe).await,
-            // The probe is shared, so its error may concern another token or range of this user.
+            // All reads of this user share the probe, so its error may concern another token or range. etcd itself
+            // returns the right result for this read.
             Err(_) => Admission::Forward,
         })
     }
@@ -189,16 +205,24 @@ impl Engine {
         is_allowed && self.replica.is_usable()
     }
 
+    /// Returns a view if `reader` may read the replica now, and the replica has revision `required`.
     #[inline]
     pub(crate) fn view(&self, reader: Reader, required: Revision) -> Option<View> {
-        // First, so that it is never later than the keyspace.
+        // The epoch is read before the keyspace, so that it is never later than the keyspace's epoch.
         let epoch = self.state_epoch();
-        let keyspace = self.is_readable_by(reader).then(|| self.replica())??;
+        if !self.is_readable_by(reader) {
+            return None;
+        }
+        let keyspace = self.replica()?;
         let revision = keyspace.revision();
-        // Until its rollback, the replica has other changes under the new home's revision numbers.
+        // Between a failover and its rollback, the replica has the former home's changes under revision numbers that
+        // the new home uses for other changes.
         let is_lost =
             epoch < self.epoch() && self.find_lost(Position { epoch, revision }).is_some();
-        (revision >= required && !is_lost).then(|| View {
+        if revision < required || is_lost {
+            return None;
+        }
+        Some(View {
             keyspace,
             header: self.header_at(revision),
             epoch,
@@ -261,6 +285,7 @@ impl<'a> PendingRead<'a> {
         }
     }
 
+    /// Waits for the next probe. While an automatic failover can replace the home, a failed probe is repeated.
     async fn join(&self, probes: &Probes) -> Result<ProbeResult, AdmitError> {
         let _span = Span::child("read index", SpanKind::Internal);
         let engine = self.engine;
@@ -281,10 +306,12 @@ impl<'a> PendingRead<'a> {
         }
     }
 
+    /// Waits until the replica has the probe's revision. A replica that lags too far leaves the read to the home.
     async fn catch_up(&self, probe: Probe) -> Admission {
         let admission = self.at_least(probe.header.revision.max(self.floor), CATCH_UP_TIMEOUT);
         match admission.await {
-            // A read index can arrive before the news of its epoch, and then says nothing about this replica.
+            // A probe can come from a new home before this gateway has learned of the move. Its revision then belongs
+            // to another history, and does not prove that this replica is current.
             Ok(Admission::Local(view)) if !is_after_epoch(&probe.header, view.epoch) => {
                 Admission::Local(view)
             }

@@ -1,8 +1,15 @@
-//! Local authorization: a copy of the home's users and read permissions, and the tokens that the
-//! home has accepted (decision 0012).
+//! Decides locally what an etcd user may read, so that reads and watches need not go to the home (decision 0012).
 //!
-//! The copy, called the policy, is used only if the home confirmed it within [`AuthConfig::max_age`].
-//! After a change of users or roles through this gateway, the home must confirm it again.
+//! The [`Authorizer`] needs two facts, and only the home is trusted for either:
+//!
+//! - **What may each user read?** It polls the home for a copy of all users and roles, called the *policy*.
+//! - **Whose token is this?** It sends an unknown token to the home once, caches the result, and checks the token
+//!   again periodically. Until the home has accepted a token, the reads with that token are forwarded.
+//!
+//! A revoked permission must stop working within a bounded time, also while the home is unreachable. So the policy is
+//! used only if the home has confirmed it within [`AuthConfig::max_age`]. A client that changes users or roles must
+//! see the effect at once, so after such a change through this gateway the policy is not used until the home has
+//! confirmed it again.
 
 mod policy;
 mod tokens;
@@ -34,13 +41,13 @@ use crate::{
     mode::{Mode, ModeState},
 };
 
-/// How often the policy is confirmed. A hub may respond from a cached copy of at most this age.
+/// How often the policy is confirmed. A hub may respond from a cached copy that is at most this old.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval if a poll is expensive: a full read on etcd 3.4, or a login that fails.
+/// The poll interval if polls are expensive: on etcd 3.4 each poll reads all users, and a refused poll costs a login.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Longer than the `Home`'s own timeout for a call.
+/// This timeout is longer than the `Home`'s own timeout for a call.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Limit on concurrent token checks. Tokens that are already cached are exempt.
@@ -86,11 +93,11 @@ pub enum Credential<'a> {
 /// What a client may read from the replica.
 #[derive(Clone)]
 pub enum Access {
-    /// Everything: authentication is off.
+    /// The client may read everything, because authentication is off.
     Open,
-    /// What these permissions allow.
+    /// The client may read what these permissions allow.
     Limited(Arc<Permissions>),
-    /// Nothing: the node may not read the home's users, so only the home can decide.
+    /// The client may read nothing locally. This node may not read the home's users, so only the home can decide.
     HomeOnly,
 }
 
@@ -101,14 +108,16 @@ pub struct Authorizer {
     home: Arc<dyn Home>,
     tasks: TaskGroup,
     state: ArcSwap<PolicyState>,
-    /// Serializes changes of `state`, and signals each.
+    /// Serializes the changes of `state`, and signals each change.
     updates: watch::Sender<()>,
-    /// Signals only when the policy is replaced or dropped, because this wakes every watch stream.
+    /// Signals only when the policy is replaced or dropped. It is separate from `updates`, because each signal wakes
+    /// every watch stream.
     versions: watch::Sender<()>,
     /// The next poll does not accept a copy of the policy that a hub cached before this time.
     required_as_of: Mutex<Instant>,
     poll_now: Notify,
     tokens: Tokens,
+    /// The token checks in flight, so that concurrent requests with one token share a check.
     checks: DashMap<Box<[u8]>, PendingCheck>,
 }
 
@@ -177,7 +186,8 @@ impl Authorizer {
         self.request_poll();
         let refreshed = || {
             let state = self.state.load();
-            (state.as_of >= now || state.policy.is_none()).then_some(())
+            let is_refreshed = state.as_of >= now || state.policy.is_none();
+            is_refreshed.then_some(())
         };
         self.wait_for(refreshed).await;
     }
@@ -203,19 +213,25 @@ impl Authorizer {
         self.request_poll();
     }
 
-    /// Notes that a probe for floors has shown a change of users. This affects only [`Self::knows_probed_changes`]:
-    /// a series of changes in another region must not suspend watches and other reads.
+    /// Records that a floor probe (see `local_reads`) has shown a change of users or roles.
+    ///
+    /// Only [`Self::knows_probed_changes`] is affected, because a series of changes in another region must not
+    /// suspend watches and ordinary reads.
     pub(crate) fn note_probed_change(&self) {
         self.update(|state| state.probed_change_at = Instant::now());
         self.request_poll();
     }
 
-    /// Whether the home has confirmed the policy and `credential` since the last [`Self::note_probed_change`].
-    /// Starts a check of a token that it has not confirmed.
+    /// Whether the home has confirmed both the policy and `credential` since the last [`Self::note_probed_change`].
+    /// If the credential is a token that is not confirmed, this also starts a check of the token.
     pub(crate) fn knows_probed_changes(self: &Arc<Self>, credential: Credential<'_>) -> bool {
         let state = self.state.load();
         if let Credential::Token(token) = credential {
-            let checked_at = self.tokens.accepted.get(token).map(|it| it.checked_at);
+            let checked_at = self
+                .tokens
+                .accepted
+                .get(token)
+                .map(|accepted| accepted.checked_at);
             if checked_at < Some(state.probed_change_at) {
                 self.start_check(token);
                 return false;
@@ -245,9 +261,9 @@ impl Authorizer {
         self.poll_now.notify_one();
     }
 
-    /// Waits until `check` returns a value. It is called again after each update.
+    /// Waits until `check` returns a value. `check` is called again after each update of the state.
     pub(crate) async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
-        // Watch streams call this for every batch, so subscribe only if the first check fails.
+        // Watch streams call this method for every batch, so it subscribes only if the first check fails.
         let mut updates = None;
         loop {
             match (check(), &mut updates) {
@@ -269,6 +285,7 @@ impl Authorizer {
                 known_version: before.version(),
                 max_age_ms: interval.min(sent.duration_since(at_least)).as_millis() as u64,
             };
+            // The response may come from a hub's cache, so it proves only the state at this earlier time.
             let as_of = sent - Duration::from_millis(request.max_age_ms);
             interval = match with_timeout(POLL_TIMEOUT, self.home.auth_policy(request)).await {
                 Ok(response) => {
@@ -350,7 +367,7 @@ impl Authorizer {
         result.unwrap_or_else(|| Err(no_response(EtcdError::TIMEOUT)))
     }
 
-    /// The permissions of a token that is certainly still valid. Starts a check if one is due.
+    /// Returns the permissions of a token that is certainly still valid. Starts a check of the token if one is due.
     fn token_permissions(
         self: &Arc<Self>,
         token: &[u8],
@@ -362,6 +379,8 @@ impl Authorizer {
         let mut is_due = true;
         if let Some(accepted) = self.tokens.accepted.get(token) {
             let mut ttl = accepted.jwt_ttl.unwrap_or(state.token_ttl);
+            // etcd 3.4 does not report changes that invalidate tokens, so the token itself must be confirmed as
+            // often as the policy.
             if !state.has_revision {
                 ttl = ttl.min(self.config.max_age);
             }
@@ -408,6 +427,7 @@ impl Authorizer {
         Some(check)
     }
 
+    /// Asks the home whether it accepts `token`, finds the token's user, and updates the cache.
     async fn check_token(&self, token: &[u8]) -> CheckResult {
         let tokens = &self.tokens;
         let home = self.home.as_ref();
@@ -431,7 +451,8 @@ impl Authorizer {
         result
     }
 
-    /// Finds the user of a simple token that the client did not obtain through this gateway.
+    /// Finds the user of a token that the client did not obtain through this gateway. etcd's "simple" tokens, unlike
+    /// JWTs, do not contain the user's name.
     async fn find_user(&self, check: TokenCheck<'_>) -> CheckResult {
         let unavailable = || no_response(EtcdError::TIMEOUT);
         let current = || self.state.load().policy.clone().ok_or_else(unavailable);

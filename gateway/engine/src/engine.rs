@@ -1,4 +1,14 @@
-//! The engine's configuration and shared state.
+//! [`Engine`], the handle through which the frontends use the replica and the home, and its settings.
+//!
+//! This file connects the engine's parts, and holds the state that several of them share. Other files add methods to
+//! [`Engine`]: `monitor` starts it, `admission` admits reads, and `status` reports on it.
+//!
+//! Three rules that involve several parts are implemented here:
+//!
+//! - The response to a write waits briefly until the replica has the write ([`Engine::acknowledge`]).
+//! - A probe that shows another cluster id, or a revision that has decreased, discards the replica (`record_probe`).
+//! - A new epoch, which a move of the home starts, cancels the wait for writes that the move has lost
+//!   ([`Engine::observe_epochs`]).
 
 use std::{
     sync::{
@@ -47,7 +57,7 @@ use crate::{
 /// How long a write's response waits for the replica. The log normally arrives with the response.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The home counts as reachable until its last response is older than the probe interval plus this.
+/// The home counts as reachable until its last response is older than the probe interval plus this grace period.
 const PROBE_GRACE: Duration = Duration::from_secs(1);
 
 /// How often a stream that requires a leader checks whether a failover is still possible.
@@ -64,7 +74,8 @@ pub struct EngineConfig {
     pub history: HistoryLimits,
     /// How often an idle gateway fetches the home's revision to measure its staleness.
     pub probe_interval: Duration,
-    /// How long probes must fail before the home counts as having no leader, unless a failover can replace it.
+    /// How long probes must fail before clients are told that the home has no leader. While an automatic failover can
+    /// still replace the home, the engine waits longer.
     pub no_leader_after: Duration,
     /// The interval of progress notifications on idle watches.
     pub progress_interval: Duration,
@@ -76,7 +87,7 @@ pub struct EngineConfig {
     pub trust: Trust,
     /// The keys that this node's certificate allows. The replica holds no others.
     pub scope: KeyScope,
-    /// Whether calls go directly to etcd.
+    /// Whether calls go directly to etcd or through a hub, the node that forwards them at the home.
     pub destination: Destination,
     /// Limits on what tenants may store and write.
     pub quotas: Vec<QuotaConfig>,
@@ -123,13 +134,17 @@ pub struct Engine {
     writes: WriteRevisions,
 }
 
+/// The queues of probes. Each kind of [`Reader`](crate::Reader) has its own queue, because with authentication enabled
+/// a probe must carry a login that the home accepts.
 #[derive(Default)]
 pub(crate) struct ProbesByReader {
+    /// Probes without a login.
     pub(crate) anonymous: Probes,
-    /// Sent with [`EngineConfig::credentials`].
+    /// Probes with [`EngineConfig::credentials`].
     pub(crate) node: Probes,
-    /// Sent with the login that reads the log: this node's, or its hub's.
+    /// Probes with the login that reads the log, which is this node's login or that of its hub.
     pub(crate) authorized: Probes,
+    /// Probes for the prefixes that have local reads (see `local_reads`).
     pub(crate) floors: FloorProbes,
     pub(crate) bounded_reads: BoundedReads,
 }
@@ -137,6 +152,7 @@ pub(crate) struct ProbesByReader {
 /// Revisions of writes that passed through this gateway.
 #[derive(Default)]
 struct WriteRevisions {
+    /// The newest write whose response was returned to a client.
     acknowledged: AtomicI64,
     /// The last write whose wait for the replica timed out.
     timed_out: AtomicI64,
@@ -246,7 +262,8 @@ impl Engine {
         &self.quotas
     }
 
-    /// Applies this node's quotas to the calls that its hub serves for other nodes, and records their authors.
+    /// Wraps `home` so that its calls count towards this node's quotas, and their authors are recorded. A hub uses
+    /// this for the calls that it serves for other nodes.
     pub fn with_quotas(&self, home: Arc<dyn Home>) -> Arc<dyn Home> {
         let quotas = self.quotas.clone();
         let replica = self.replica.clone();
@@ -309,7 +326,8 @@ impl Engine {
         self.mode() == Mode::Authorizing
     }
 
-    /// Whether the home requires a login, and the frontends have none with enough permissions. They then serve no client.
+    /// Whether the home requires a login, and this node has no login with enough permissions. The frontends that
+    /// depend on the node's login then serve no client.
     pub fn lacks_login(&self) -> bool {
         self.requires_auth()
             && (self.cluster().user().is_none() || self.mode.login_lacks_permission.load(SeqCst))
@@ -325,7 +343,7 @@ impl Engine {
         self.health.leader_seen().elapsed() < self.config.no_leader_after
     }
 
-    /// See [`Home::failover_timeout`].
+    /// Returns how long an automatic failover may take. See [`Home::failover_timeout`].
     pub fn failover_timeout(&self) -> Duration {
         self.home.failover_timeout()
     }
@@ -394,7 +412,8 @@ impl Engine {
             );
             self.invalidate_replica();
         }
-        // In an unknown epoch, the revisions that the replica has may mean other changes.
+        // A probe from an epoch that this node has not seen yet cannot confirm that the replica is current, because
+        // the new home may have used the replica's revision numbers for other changes.
         if revision > self.revision() || !is_after_epoch(&probe.header, self.epoch()) {
             self.replica.freshness.record_probe(probe.sent, revision);
         }
@@ -418,7 +437,7 @@ impl Engine {
         Some(self.replica.freshness.as_of()?.elapsed())
     }
 
-    /// Returns what this gateway knows about the home, for a node that copies its replica.
+    /// Returns what this gateway has learned about the home. A node that copies this replica receives that too.
     pub fn provenance(&self) -> Provenance {
         let header = self.header();
         let mode = self.mode();
@@ -427,19 +446,29 @@ impl Engine {
             cluster_id: header.cluster_id,
             raft_term: header.raft_term,
             staleness: self.staleness(),
-            auth_enabled: (mode != Mode::Starting).then_some(mode == Mode::Authorizing),
-            accepted_user: self.user().filter(|_| is_accepted),
+            auth_enabled: match mode {
+                Mode::Starting => None,
+                Mode::Local => Some(false),
+                Mode::Authorizing => Some(true),
+            },
+            accepted_user: if is_accepted { self.user() } else { None },
         }
     }
 
-    /// Lets a gateway that has not heard from the home serve the same readers as the node whose replica it has
-    /// copied. The home's first response overrules this. Permissions are not copied, so etcd users must wait.
+    /// Takes over what a neighbour had learned about the home, after this gateway has copied that neighbour's replica.
+    ///
+    /// A gateway that starts while the home is unreachable can then serve the same readers as its neighbour. The
+    /// home's first response overrules the copied state. Permissions are not copied, so etcd users must wait.
     pub(crate) fn adopt(&self, source: &Provenance) {
-        let Some(auth_enabled) = source.auth_enabled.filter(|_| source.cluster_id != 0) else {
+        let Some(auth_enabled) = source.auth_enabled else {
             return;
         };
+        if source.cluster_id == 0 {
+            return;
+        }
         let cluster_id = &self.health.cluster_id;
         let known = cluster_id.compare_exchange(0, source.cluster_id, SeqCst, SeqCst);
+        // The neighbour's state may describe a cluster that is no longer the home.
         if self.replacements() > 0 || known.is_err_and(|known| known != source.cluster_id) {
             return;
         }
@@ -474,7 +503,7 @@ impl Engine {
         self.replica.compact(revision);
     }
 
-    /// How many times the home was restored or replaced. Revisions from before and after are not comparable.
+    /// How many times the home was restored or replaced. Revisions from before and after a replacement are not comparable.
     #[inline]
     pub fn replacements(&self) -> u64 {
         self.replica.replacements.load(SeqCst)
@@ -512,8 +541,8 @@ impl Engine {
     /// missing write with [`Engine::misses_acknowledged_write`].
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
         // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait
-        // until the replica has applied the write that timed out. The target is that write and not the
-        // newest one, because under constant load the replica might never reach the newest.
+        // until the replica has applied the write that timed out. They do not wait for the newest write instead,
+        // because under constant load the replica might never catch up with the newest write.
         let timed_out = Revision::new(self.writes.timed_out.load(Relaxed));
         if self.replica.is_loaded() && timed_out.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();
@@ -557,14 +586,16 @@ impl Engine {
     }
 
     /// The epoch of the last topology record that the replica has applied.
-    /// [`Engine::epoch`] may already be a later one.
+    /// [`Engine::epoch`] is later if a link has announced a move that the log has not delivered yet.
     pub fn replica_epoch(&self) -> Epoch {
         let record = self.replica.topology.borrow();
         record.as_ref().map_or(Epoch::ZERO, Topology::epoch)
     }
 
-    /// An epoch whose log contains the replica's current state. If it is the same before and after a read, it
-    /// forms a position with the revision of that read.
+    /// An epoch whose log contains the replica's current state.
+    ///
+    /// If this method returns the same epoch before and after a read, that epoch and the revision of the read
+    /// together identify the state that was read, also across failovers.
     #[inline]
     pub fn state_epoch(&self) -> Epoch {
         Epoch::new(self.replica.state_epoch.load(SeqCst))

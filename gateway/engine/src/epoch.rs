@@ -1,4 +1,13 @@
 //! Tracks the home's epochs, and decides which positions a failover has lost.
+//!
+//! Each move of the home starts a new *epoch*, at a revision called its *base*. After a failover, the base can be
+//! lower than the former home's last revision. The former home's revisions from the base on are then lost, and the
+//! new home uses their numbers for other changes. So only a *position*, an epoch with a revision, identifies a state.
+//!
+//! For example, if epoch 2 begins at revision 100, then revision 99 of epoch 1 has survived, and revision 100 of
+//! epoch 1 is lost.
+//!
+//! The engine learns of epochs from the log, from its links and from errors, in any order.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +19,7 @@ use meridian_revlog::{Epoch, EpochStart, Epochs, Position, topology::Topology};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-/// Maximum number of stored epochs; more than a topology record lists.
+/// Maximum number of stored epochs. A topology record lists fewer.
 const EPOCHS_MAX: usize = 64;
 
 /// Where an epoch begins.
@@ -39,7 +48,7 @@ pub struct LostPosition {
 pub(crate) struct EpochHistory {
     /// The first revision of each epoch, including those that a log source reported without a topology record.
     bases: RwLock<BTreeMap<Epoch, Revision>>,
-    /// Each epoch's predecessor, according to topology records. Epochs from concurrent failovers can share one.
+    /// Each epoch's predecessor, according to topology records. Concurrent failovers give two epochs the same predecessor.
     lineage: RwLock<Epochs>,
     newest: AtomicU64,
     changes: watch::Sender<()>,
@@ -51,7 +60,7 @@ impl EpochHistory {
         Epoch::new(self.newest.load(Ordering::Acquire))
     }
 
-    /// Records epochs in any order. If that raises the newest epoch, returns the previous one.
+    /// Records epochs in any order. If the newest epoch has changed, returns the epoch that was the newest before.
     pub(crate) fn insert(&self, starts: impl IntoIterator<Item = EpochBase>) -> Option<Epoch> {
         let mut bases = self.bases.write();
         for start in starts {
@@ -63,11 +72,12 @@ impl EpochHistory {
         let epoch = *bases.last_key_value()?.0;
         let previous = Epoch::new(self.newest.swap(epoch.get(), Ordering::AcqRel));
         drop(bases);
-        (previous < epoch).then(|| {
-            tracing::info!(%epoch, %previous, "epoch changed");
-            self.changes.send_replace(());
-            previous
-        })
+        if epoch <= previous {
+            return None;
+        }
+        tracing::info!(%epoch, %previous, "epoch changed");
+        self.changes.send_replace(());
+        Some(previous)
     }
 
     /// Stores the predecessor of each epoch in `record`. Returns those epochs, to pass to [`Self::insert`].

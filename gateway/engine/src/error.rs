@@ -1,4 +1,4 @@
-//! The engine's errors.
+//! The reasons for which the engine refuses a read, and the timeout error for calls to the home.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub enum AdmitError {
     Home(#[from] CallError),
 }
 
-/// Returns the error for a call that got no response.
+/// Returns the error for a call that got no response, and that the home may therefore have executed.
 pub(crate) fn no_response(error: EtcdError) -> CallError {
     CallError::etcd(error, Outcome::Unknown)
 }

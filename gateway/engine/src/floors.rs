@@ -1,4 +1,8 @@
-//! The recent probes that local reads can use.
+//! Stores the responses to recent floor probes, which `local_reads` sends and uses.
+//!
+//! A *floor* is the revision of the last change below a key prefix. A read of that prefix may use a floor only for a
+//! limited time after its probe was sent. So each response is stored with readings of two clocks, which reveal a
+//! suspension of the machine that would make an old response look recent.
 
 use std::{
     collections::VecDeque,
@@ -13,25 +17,31 @@ use tokio::{
 
 use crate::mode::Mode;
 
-/// The monotonic clock stops while the machine is suspended. The wall clock then gains more than this on it.
+/// The largest difference between the two clocks that is not a jump. The monotonic clock stops while the machine is
+/// suspended, and the wall clock does not.
 const CLOCK_JUMP_MIN: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub(crate) struct FloorProbes {
-    /// In the order in which they were sent.
+    /// The recent responses, in the order in which their probes were sent.
     pub(crate) answers: watch::Sender<VecDeque<Answer>>,
+    /// Notified by each linearizable read, so that the gateway finds out which prefixes have local reads.
     pub(crate) any_read: Notify,
+    /// Notified by each read of such a prefix, so that the gateway probes frequently.
     pub(crate) prefix_read: Notify,
 }
 
+/// The response to one floor probe.
 pub(crate) struct Answer {
     pub(crate) sent: Instant,
     pub(crate) clocks: Clocks,
-    /// The hub has checked that anonymous reads are allowed if this is [`Mode::Local`].
+    /// The gateway's mode when the probe was sent. In [`Mode::Local`] the probe carries no login, so its success
+    /// also proves that the home allowed anonymous reads.
     pub(crate) mode: Mode,
     pub(crate) floors: Floors,
 }
 
+/// Simultaneous readings of the monotonic clock and the wall clock.
 #[derive(Clone, Copy)]
 pub(crate) struct Clocks(std::time::Instant, SystemTime);
 
@@ -40,6 +50,7 @@ impl Clocks {
         Self(std::time::Instant::now(), SystemTime::now())
     }
 
+    /// Whether the two clocks disagree about the time that has passed since these readings.
     pub(crate) fn have_jumped(self) -> bool {
         let monotonic = self.0.elapsed();
         let wall = self.1.elapsed();

@@ -1,6 +1,13 @@
-//! Forwards the calls of clients to the home. Each passes the quotas, and waits for its turn.
+//! Forwards the calls of clients to the home.
 //!
-//! During an automatic failover, a call that can safely be repeated waits for the new home instead of failing.
+//! `Forwarder` wraps the node's connection to the home, and is what `Engine::home` returns. A unary call passes these
+//! steps:
+//!
+//! 1. The quotas admit the call, and reserve the space that it may add.
+//! 2. The call waits for a *turn*. `meridian_home::load` limits the calls in flight and shares them between clients.
+//! 3. The call is sent. During an automatic failover it is repeated until the new home responds, but only if it has
+//!    no side effects or was certainly not sent. A write that may have been executed is never sent again.
+//! 4. The author of a write and the token of a login are recorded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,12 +34,13 @@ use crate::{
     replica::Replica,
 };
 
-/// After this time, a node reports only the stamps that it knows itself.
+/// How long a node waits for the home's stamps (times and authors of revisions). It then reports only its own stamps.
 const STAMPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Forwarder {
     pub(crate) home: Arc<dyn Home>,
-    /// `None` for calls that a hub has received from other nodes. They wait at its gate.
+    /// Limits the calls in flight. It is `None` for the calls that a hub has received from other nodes, because
+    /// those calls wait for their turn later, in the site's `Gate`.
     pub(crate) load: Option<(Load, Destination)>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) replica: Arc<Replica>,
@@ -42,7 +50,8 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Whether to repeat a call that has failed with `error`. Other nodes decide that for their own calls.
+    /// Decides whether to repeat a call that has failed with `error`, and pauses if so. A hub never repeats the call
+    /// of another node, because that node does so itself.
     async fn pause_for_failover(
         &self,
         error: &CallError,
@@ -56,7 +65,8 @@ impl Forwarder {
                 .pause_for_failover(&*self.home, started, deadline)
                 .await
     }
-    /// Records who made a write. The responses of other methods do not show whether they created their revision.
+    /// Records who made a write. Only for the four methods below does the response show whether the call created
+    /// the revision in its header.
     fn note_author(&self, call: &Call, reply: &Reply) {
         use Method::{ElectionProclaim, KvDeleteRange, KvPut, KvTxn};
         if matches!(
@@ -65,7 +75,7 @@ impl Forwarder {
         ) && let Some(mut author) = call.author.clone()
             && let Some(revision) = created_revision(call.method, &reply.message)
         {
-            // A hub has also seen the logins at other gateways.
+            // The gateway may not know whose token this is. A hub can add the user, because it also sees the logins at other gateways.
             if author.user.is_empty()
                 && let Some(user) = token_of(call).and_then(|token| self.auth.issued_to(token))
             {
@@ -80,13 +90,14 @@ impl Forwarder {
         let Some((load, destination)) = &self.load else {
             return self.home.unary(call.clone()).await;
         };
-        // etcd blocks on a forged token, which must not happen while the call has a turn. A hub checks for that itself.
+        // etcd can block a call that has a forged token. Such a call must not occupy a turn, so an unknown token is
+        // tried before the call takes its turn. Behind a hub, the hub makes that check.
         if let Some(token) = token_of(call)
             && call.origin.connection != 0
             && self.mode.get() == Mode::Authorizing
             && !self.auth.is_issued_token(token)
         {
-            // This starts verifying the token.
+            // The lookup starts a check of the token in the background, so that later calls skip this step.
             self.auth.permissions(Credential::Token(token));
             if *destination == Destination::Hub {
                 return self.home.unary(call.clone()).await;
@@ -177,7 +188,7 @@ impl Home for Forwarder {
         if call.method.shape() != Shape::ServerStream {
             return self.home.stream(call).await;
         }
-        // These have one request and no side effects.
+        // A call with a stream of responses has one request and no side effects, so it can be repeated.
         let request = call.requests.next().await;
         let started = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! A frontend's part of the node's status.
+//! The part of a node's status document that each protocol frontend fills in: its ports, clients and requests.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -17,7 +17,7 @@ pub struct FrontendStatus {
     pub requests: Option<RequestCounts>,
     /// Other counts, by name.
     pub figures: BTreeMap<String, u64>,
-    /// What needs an operator's attention.
+    /// A problem that needs an operator's attention.
     pub problem: Option<String>,
 }
 

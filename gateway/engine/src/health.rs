@@ -1,4 +1,9 @@
-//! Tracks the home's cluster id and availability, and detects restores, from the results of probes.
+//! Derives the state of the home from the results of probes, the periodic requests for its current revision.
+//!
+//! - `HomeHealth` records when the home last responded. That time decides whether clients see a leader, and
+//!   whether a failed call waits for an automatic failover.
+//! - `RegressionDetector` notices that the home was restored from a backup, because its revision has decreased.
+//! - `Outage` keeps a long series of failures from flooding the log.
 
 use std::{sync::atomic::AtomicU64, time::Duration};
 
@@ -21,11 +26,12 @@ const REGRESSION_DELAY: Duration = Duration::from_secs(2);
 /// The pause between two attempts of a call that waits for a failover.
 const FAILOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A probe that succeeds this soon after the start of a call may have left the home before it failed.
+/// A probe's response that arrives this soon after the start of a call may have left the home before the home failed.
+/// Such a response does not prove that the home was available during the call.
 const PROBE_IN_FLIGHT_MAX: Duration = Duration::from_millis(500);
 
 pub(crate) struct HomeHealth {
-    /// Zero until the first probe succeeds.
+    /// The home's cluster id. It is zero until the first probe succeeds.
     pub(crate) cluster_id: AtomicU64,
     pub(crate) raft_term: AtomicU64,
     pub(crate) regression: Mutex<RegressionDetector>,
@@ -76,8 +82,10 @@ impl HomeHealth {
         self.availability.lock().leader_seen.unwrap_or(self.started)
     }
 
-    /// Decides whether to repeat a call that began at `started` and has failed, and pauses if so. A call is repeated
-    /// if the home was unavailable during it, until its `deadline` or until no automatic failover can follow.
+    /// Decides whether to repeat a call that began at `started` and has failed, and pauses if so.
+    ///
+    /// A call is repeated only if the home was unavailable during the call. The repetitions end at the call's
+    /// `deadline`, or when an automatic failover should have completed.
     pub(crate) async fn pause_for_failover(
         &self,
         home: &dyn Home,
@@ -142,13 +150,15 @@ impl Outage {
 /// Detects a home whose revision stays below the replica's, as after a restore from a backup.
 #[derive(Default)]
 pub(crate) struct RegressionDetector {
-    /// A time, and the replica's revision at that time. Only probes sent later are compared with it.
+    /// A time, and the replica's revision at that time. Only probes sent later are compared with that revision,
+    /// because the replica can legitimately be ahead of an earlier probe.
     baseline: Option<(Instant, Revision)>,
     /// The start and length of the current run of probes whose revision was below the baseline.
     behind: Option<(Instant, u32)>,
 }
 
 impl RegressionDetector {
+    /// Records a successful probe. Returns true if the home's revision has stayed below the replica's for long enough.
     pub(crate) fn observe(&mut self, now: Instant, probe: &Probe, replica: Revision) -> bool {
         let (at, baseline) = *self.baseline.get_or_insert((now, replica));
         if at >= probe.sent {

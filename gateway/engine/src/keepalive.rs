@@ -1,7 +1,11 @@
-//! Multiplexes lease renewals over a few streams to the home.
+//! Sends the lease renewals of all clients to the home over a few shared streams.
 //!
-//! A renewal is sent only while its client waits, so a lease never lives longer than its client intends. It is sent
-//! again if its stream fails, and during an automatic failover. Every response comes from the home.
+//! A stream per client would cost the home a stream for each of thousands of clients. Instead, a renewal joins the
+//! stream that its lease id selects. etcd responds in the order of the requests, which matches each response to its
+//! client. If a stream fails, and during an automatic failover, the renewal is sent again, which is harmless.
+//!
+//! The gateway never answers a renewal itself, because only the home can extend a lease. And it sends a renewal only
+//! while the client is waiting for the response, so a lease never lives longer than its client intends.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -29,11 +33,11 @@ use crate::{
     metrics::HANDLES,
 };
 
-/// etcd handles the requests of a stream one at a time. With several streams, a slow
-/// renewal delays fewer others.
+/// The number of shared streams. etcd handles the requests of a stream one at a time, so with several streams a slow
+/// renewal delays fewer other renewals.
 const STREAMS: usize = 4;
 
-/// Renewals in flight. All of them may be on one stream.
+/// Maximum number of renewals in flight. All of them may be on the same stream.
 const IN_FLIGHT_MAX: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -43,7 +47,8 @@ type PendingRenewal = (LeaseId, Responder);
 /// Keepalive streams to the home.
 pub struct KeepAlives {
     streams: Vec<mpsc::Sender<PendingRenewal>>,
-    /// Shared streams are first in, first out, so renewals wait here.
+    /// Shares the streams fairly between clients. A stream is first in, first out, so one client could otherwise fill
+    /// it. This is `None` for a stream that belongs to one client.
     turns: Option<Arc<FairQueue>>,
     home: Arc<dyn Home>,
     health: Arc<HomeHealth>,
@@ -101,7 +106,8 @@ impl KeepAlives {
         Ok(renewed)
     }
 
-    /// Runs `renew`. Repeats it once if it loses its member or hub, and then while a failover can follow.
+    /// Runs `renew`, and repeats it after a transient error: once if the connection was lost, and then for as long as
+    /// an automatic failover can still replace the home.
     pub(crate) async fn repeat<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         renew: impl Fn() -> F,
@@ -163,7 +169,7 @@ async fn run_stream(
             pending.push_back((Instant::now() + REQUEST_TIMEOUT, responder));
         }
     };
-    // Queue a request first: the home might not respond to the call until it has one.
+    // The first request is queued before the stream is opened, because the home might not accept the stream until then.
     send(&mut pending, first);
     if pending.is_empty() {
         return;

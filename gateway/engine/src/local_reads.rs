@@ -1,7 +1,18 @@
-//! Linearizable reads without a round trip, for the prefixes that an operator has named (decision 0033).
+//! Linearizable reads without a round trip to the home, for key prefixes that an operator has named (decision 0033).
 //!
-//! The home's hub hides each change of such a prefix for a fixed time. A read can therefore use a probe that was sent
-//! almost that long before the read began.
+//! An ordinary linearizable read waits for a probe that is sent after the read began. For these prefixes, the writers
+//! wait instead:
+//!
+//! 1. The hub at the home hides each change of such a prefix from all clients for a fixed time W.
+//! 2. While a prefix is being read, the gateway sends *floor probes* continuously. Each returns a *floor* for every
+//!    prefix: the revision of its last change, including changes that are still hidden.
+//! 3. A read uses a probe that was sent almost W before the read began, whose response has normally arrived already.
+//!    Any change that a client had seen when the read began was committed at least W earlier, and so before that
+//!    probe was sent.
+//! 4. The read is served as soon as the replica has reached the floor.
+//!
+//! A read must never use a probe that is older than W. So only a share of W is used, which allows for clocks that run
+//! at different rates, and a probe is ignored if the clocks have jumped since it was sent.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -26,21 +37,21 @@ use crate::{
 /// The time between probes while a prefix is being read.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One read keeps the probes going for at least this long.
+/// How many probes follow one read. At `PROBE_INTERVAL`, they continue for ten seconds.
 const PROBES_PER_READ: usize = 500;
 
-/// How often a gateway that has linearizable reads asks which prefixes there are.
+/// How often a gateway that serves linearizable reads asks the home which prefixes have local reads.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Probes in flight, and responses that are kept. Enough for the longest wait.
+/// Limits both the probes in flight and the stored responses. That many probes cover the longest permitted W.
 const PROBES_MAX: usize = 32;
 
 impl Engine {
-    /// Admits a linearizable read without a probe of its own. `floor` returns the revision that the read needs, if
-    /// it lies within the prefixes.
+    /// Admits a linearizable read without a probe of its own. `floor` returns the revision that the read needs, or
+    /// `None` if the read is not within the prefixes.
     ///
-    /// Never completes if that is not possible, so the caller must also wait for an ordinary admission. It must check
-    /// a user's permissions afterwards. Cancel-safe.
+    /// If the read cannot be admitted in this way, the future never completes. So the caller must wait for an ordinary
+    /// admission at the same time. It must also check a user's permissions afterwards. Cancel-safe.
     pub async fn local_view(
         &self,
         (reader, credential): (Reader, Option<Credential<'_>>),
@@ -68,7 +79,7 @@ impl Engine {
     ) -> Option<View> {
         let began = Instant::now();
         let mode = self.mode();
-        // The oldest has the lowest floors.
+        // The oldest usable response is the best, because it has the lowest floors.
         let is_usable = |answer: &&Answer| {
             began <= answer.sent + answer.floors.wait().mul_f64(Floors::USABLE_SHARE)
                 && answer.mode == mode
@@ -86,7 +97,9 @@ impl Engine {
             .wait_for(required, began + REQUEST_TIMEOUT)
             .await;
         let view = self.view(reader, required)?;
-        (view.epoch.get() == epoch && self.epoch() == view.epoch).then_some(view)
+        // A floor is meaningless in another epoch, where its revision number can stand for another change.
+        let is_same_epoch = view.epoch.get() == epoch && self.epoch() == view.epoch;
+        is_same_epoch.then_some(view)
     }
 
     /// Sends probes while there are linearizable reads. Never returns.
@@ -132,7 +145,8 @@ impl Engine {
             if last.is_some_and(|last| last.sent > sent) {
                 return false;
             }
-            // No user's read is local until the home has confirmed the permissions and the token again.
+            // After a change of users or roles, no user gets a local read until the home has confirmed the
+            // permissions and the token again.
             if !floors.prefixes.is_empty()
                 && last.is_none_or(|last| last.floors.users_version != floors.users_version)
             {

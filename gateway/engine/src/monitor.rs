@@ -1,4 +1,13 @@
-//! Starts the engine, and runs the tasks that probe the home and track its authentication setting.
+//! Starts the engine's tasks. Those defined here probe the home and track whether it requires a login.
+//!
+//! - `probe_anonymously` always runs. It serves linearizable reads while authentication is off, and measures the
+//!   home's availability. If the home rejects a probe for lack of a login, anonymous reads stop at once.
+//! - `track_mode` asks the home whether authentication is enabled, and sets the gateway's `Mode`.
+//! - `maintain_authorization` runs while authentication is enabled. It keeps the copy of the permissions current,
+//!   and sends the probes that need a login.
+//!
+//! Mistaking "enabled" for "disabled" would open the replica to everyone. So one rejection is enough to require a
+//! login, but allowing anonymous reads needs a successful linearizable call without a login.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -32,7 +41,7 @@ const LOCAL_AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often an idle node checks its login while [`probe_for_users`] keeps the staleness current.
 const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longer than the `Home`'s timeouts for a call and a read index together.
+/// This timeout is longer than the `Home`'s timeouts for a call and a read index together.
 const AUTH_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Engine {
@@ -128,7 +137,7 @@ async fn track_mode(engine: Arc<Engine>, replica_installed: Arc<Notify>) {
 
 /// Returns whether authentication is enabled on the home, or `None` if the home is unavailable.
 async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
-    // A rejected probe already shows that it is enabled. Skipping the call saves a raft proposal.
+    // A rejected probe already shows that authentication is enabled. Skipping the call saves etcd a raft proposal.
     let is_rejected = engine.requires_auth() && engine.health.rejects_anonymous_probes();
     if is_rejected || engine.home().auth_enabled().await.ok()? {
         return Some(true);
@@ -136,11 +145,12 @@ async fn is_auth_enabled(engine: &Engine) -> Option<bool> {
     if engine.mode() == Mode::Local {
         return Some(false);
     }
-    // A lagging member can wrongly report "off", so confirm it with a linearizable call. That also
-    // provides the cluster id before the first local response.
+    // A lagging etcd member can wrongly report "off", so a linearizable call must confirm the answer. That call also
+    // provides the cluster id, which the first local response needs.
     match engine.probes.anonymous.join().await {
         Ok(_) => Some(false),
-        Err(error) => error.is_auth_required().then_some(true),
+        Err(error) if error.is_auth_required() => Some(true),
+        Err(_) => None,
     }
 }
 
@@ -159,7 +169,8 @@ async fn maintain_authorization(engine: Arc<Engine>) {
 }
 
 /// Sends the probes for `Reader::Authorized`, with the login that reads the log: this node's, or its hub's.
-/// Runs them only while the engine has a copy of the home's permissions, which proves that the login works.
+///
+/// The probes run only while the engine has a copy of the home's permissions, which proves that the login works.
 async fn probe_for_users(engine: &Engine) {
     let send = |_| engine.home().read_index(ReadIndex::Node);
     let auth = engine.auth();
@@ -175,7 +186,8 @@ async fn probe_for_users(engine: &Engine) {
 
 /// Lets `Reader::Node` read the replica while the home accepts the node's login.
 async fn probe_as_node(engine: &Engine) {
-    // Any linearizable read will do. A read index would first be tried without the login.
+    // This probe is a linearizable read of an arbitrary key. `Home::read_index` would not test the login, because it
+    // first tries without a login.
     let send = |_| engine.cluster().get(&[0]).map_ok(|(header, _)| header);
     let observe = |result: &ProbeResult| {
         engine.record_probe(result);

@@ -1,7 +1,17 @@
-//! Read-index probes, which fetch the home's current revision for a batch of waiting reads.
+//! Sends read-index probes, each of which fetches the home's current revision for a batch of waiting reads.
 //!
-//! A read uses only a probe that was sent after the read began (Raft thesis, section 6.4).
-//! Decision 0003 explains the rate limit.
+//! A linearizable read needs a revision that the home has reported after the read began (Raft thesis, section 6.4).
+//! One call per read would overload the home, so reads share probes:
+//!
+//! 1. A read joins the batch of the *next* probe. It must never use a probe that is already in flight, because that
+//!    probe may have missed a write that was acknowledged just before the read began.
+//! 2. One task sends the probe as soon as the `Pacer` allows, and starts a new batch.
+//! 3. All reads of the batch receive the probe's result.
+//!
+//! Several probes may be in flight. With only one, a read would wait for up to two round trips. The `Pacer` spreads
+//! the probes over a round trip, so a read waits for little more than one (decision 0003).
+//!
+//! While no read is waiting, the task sends probes at a low rate, which measure the replica's staleness.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -18,7 +28,7 @@ use tokio::{
 
 use crate::error::{no_response, with_timeout};
 
-/// Longer than the `Home`'s own timeout (3 s), whose error is more specific.
+/// This timeout is longer than the `Home`'s own (3 s), because the `Home`'s error is more specific.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The size of the token bucket, and how many tokens it gains per round trip.
@@ -40,14 +50,15 @@ const MIN_DELAY: Duration = Duration::from_micros(100);
 /// Tokio's timer can be late by this much, so shorter delays use `thread::sleep` on a blocking thread.
 const TIMER_PRECISION: Duration = Duration::from_millis(2);
 
-/// After a read with bounded staleness, probes follow for this long at this interval, so that the next one need not wait.
+/// For this long after a read with bounded staleness, probes are sent at `FREQUENT_INTERVAL`. The next such read then
+/// finds the replica fresh enough, and need not wait for a probe.
 const FREQUENT_PERIOD: Duration = Duration::from_secs(60);
 const FREQUENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shortens the time between probes while clients read with bounded staleness.
 #[derive(Default)]
 pub(crate) struct BoundedReads {
-    /// Whether one came since the last probe. This spares the reads a lock.
+    /// Whether such a read has arrived since the last probe. Reads set only this flag, so that they take no lock.
     is_new: AtomicBool,
     last_seen: Mutex<Option<Instant>>,
 }
@@ -60,7 +71,7 @@ impl BoundedReads {
         }
     }
 
-    /// Returns the time between probes. That is `idle` without such reads.
+    /// Returns the time until the next probe, which is `idle` unless a bounded read has arrived recently.
     pub(crate) fn next_interval(&self, idle: Duration) -> Duration {
         let mut last_seen = self.last_seen.lock();
         if self.is_new.swap(false, Relaxed) {
@@ -108,8 +119,8 @@ impl Probes {
         result.unwrap_or_else(|| Err(no_response(EtcdError::STOPPED)))
     }
 
-    /// Sends probes forever: for waiting reads, and at the latest when the `next` is due. `observe` gets each
-    /// result before the reads do.
+    /// Sends probes forever: whenever reads are waiting, and otherwise at the time that `next` returns.
+    /// `observe` receives each result before the reads do.
     pub(crate) async fn run<F: Future<Output = Result<ResponseHeader, CallError>>>(
         &self,
         next: impl Fn() -> Instant,
@@ -144,7 +155,7 @@ impl Probes {
         }
     }
 
-    /// Waits until a probe is needed and allowed. The first is due at once. Cancel-safe.
+    /// Waits until a probe is needed and the pacer allows it. The first probe is due at once. Cancel-safe.
     async fn wait_until_due(&self, pacer: &mut Pacer, idle_due: Option<Instant>) {
         // A notification can be left over from reads that an earlier probe has served.
         while self.next.lock().is_closed() {
@@ -163,7 +174,7 @@ impl Probes {
     }
 }
 
-/// A token bucket whose rate depends on the round trip.
+/// A token bucket that limits the rate of probes to `PROBES_PER_ROUND_TRIP` per round trip to the home.
 struct Pacer {
     round_trip: Duration,
     tokens: f64,

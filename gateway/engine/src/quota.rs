@@ -1,7 +1,18 @@
-//! Limits the keys, bytes and writes per second of a prefix or a user.
+//! Limits the keys, bytes and writes per second of a key prefix or a user.
 //!
-//! Every node counts the usage in its own replica, which has the writes of all gateways and protocols. It adds the
-//! writes that it has admitted and that the replica does not show yet.
+//! etcd has no such limits, and writes arrive through many gateways. Each node enforces the quotas by itself:
+//!
+//! 1. It counts the stored keys and bytes in its own replica, which has the writes of all gateways and protocols.
+//! 2. Before it forwards a write, it estimates how much the write can add. It refuses the write if the stored size,
+//!    the reservations and this growth together exceed a limit.
+//! 3. It reserves the growth of an admitted write until the replica shows that write. Otherwise a burst of writes
+//!    could pass before the first of them is counted.
+//!
+//! Nodes do not coordinate, so writes through several gateways at the same moment can exceed a limit slightly. A
+//! write that adds nothing is never refused for lack of space, so that a tenant can always clean up.
+//!
+//! A *znode* is an entry of a tree-shaped protocol whose frontend first appends writes to a [`Journal`], and stores
+//! them as keys only later, in a checkpoint.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -45,11 +56,11 @@ const LEASE_ID_BYTES: usize = 16;
 /// The settings of one quota.
 #[derive(Clone, Debug, Default)]
 pub struct QuotaConfig {
-    /// Its name in errors and metrics.
+    /// The quota's name in errors and metrics.
     pub name: String,
-    /// The etcd user that it applies to. The ranges are then those that this user may write.
+    /// The etcd user that the quota applies to. The ranges are then the keys that this user may write.
     pub user: Option<Arc<str>>,
-    /// The keys that it covers. They must not overlap.
+    /// The key ranges that the quota covers. They must not overlap.
     pub ranges: Vec<(KeyRange, Content)>,
     /// The limits.
     pub limits: Amounts<Option<u64>>,
@@ -58,11 +69,11 @@ pub struct QuotaConfig {
 /// What the keys of a range stand for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Each is a key of a client, and each revision is a write.
+    /// Each key is a client's key, and each revision counts as a write.
     Keys,
-    /// Each is a znode. The frontend reports the writes, which a revision stores later and in batches.
+    /// Each key is a znode. The frontend reports the writes, because one revision stores many of them at once.
     Nodes,
-    /// Each holds the data of a znode, so only its bytes count.
+    /// Each key holds the data of a znode that is counted elsewhere, so only its bytes count.
     NodeData,
 }
 
@@ -71,9 +82,9 @@ pub enum Content {
 pub struct Amounts<T> {
     /// Keys, and the entries of other protocols.
     pub keys: T,
-    /// The bytes of their current names and values.
+    /// The bytes of the current keys and values, without history.
     pub bytes: T,
-    /// Requests that change them.
+    /// Requests that change the keys.
     pub writes_per_second: T,
 }
 
@@ -196,36 +207,39 @@ impl Sub for Size {
     }
 }
 
-/// One request, as far as quotas are concerned.
+/// What the quotas need to know about one request.
 #[derive(Debug, Default)]
 pub struct Write {
-    /// The users that may have sent it.
+    /// The users that may have sent the request.
     pub users: Vec<Arc<str>>,
-    /// The keys that it may change, and by how much each range can grow.
+    /// The key ranges that the request may change, and by how much each range can grow.
     pub changes: Vec<(KeyRange, Size)>,
-    /// The new sizes of those keys whose growth is only an estimate, because other writes can come first. The log does
-    /// not show when a znode changes, so its whole size stays reserved.
+    /// The size that each key has after the request.
+    ///
+    /// The growth in `changes` is only an estimate, because other writes to the key can take effect first. With this
+    /// size, a quota computes the growth against the state that it has counted. For a znode it reserves the whole
+    /// size, because the log does not show when a znode changes.
     pub sizes: BTreeMap<Vec<u8>, Size>,
 }
 
 impl Write {
     fn size(&self, range: &KeyRange) -> Option<Size> {
-        self.sizes
-            .get(range.span().start)
-            .copied()
-            .filter(|_| is_single(range))
+        if !is_single(range) {
+            return None;
+        }
+        self.sizes.get(range.span().start).copied()
     }
 }
 
-/// Has acknowledged writes to znodes that the replica shows only after the next checkpoint.
+/// A frontend's store of acknowledged writes to znodes, which the replica shows as keys only after the next checkpoint.
 pub trait Journal: Send + Sync {
-    /// Calls [`Quotas::admit_with`] with their growth.
+    /// Admits `write` by calling [`Quotas::admit_with`] with the growth of the writes that are only in the journal.
     fn admit(&self, quotas: &Arc<Quotas>, write: &Write) -> Result<Reservation, QuotaError>;
 }
 
 /// The quotas of one node.
 pub struct Quotas {
-    /// Ordered by id.
+    /// The quotas, ordered by id.
     all: Mutex<Vec<Quota>>,
     last_id: AtomicU64,
     has_any: AtomicBool,
@@ -237,44 +251,46 @@ pub struct Quotas {
 }
 
 struct Quota {
-    /// Never reused, so that a reservation can outlive its quota.
+    /// An id that is never reused, so that a reservation can safely outlive its quota.
     id: u64,
     config: QuotaConfig,
     /// The ranges before permissions or [`Quotas::extend_prefixes`] have changed them.
     configured_ranges: Vec<(KeyRange, Content)>,
-    /// The replica that `stored` describes, how often it had been rolled back, and its revision.
+    /// The state that `stored` describes: the replica, how often it had been rolled back, and its revision.
     counted: Option<(Weak<SharedKeyspace>, u64, Revision)>,
     stored: Size,
     /// The number of admitted writes to each target, and how much they can still add to `stored`.
     pending: HashMap<Target, (usize, Size)>,
-    /// The sum of that growth.
+    /// The sum of the growth in `pending`.
     reserved: Size,
-    /// The pending writes that end at a revision, or else at a time.
+    /// The pending writes that have returned. Each reservation ends when the replica has its revision, or at its deadline.
     settling: VecDeque<(Revision, Instant, Target)>,
     last_unnamed: u64,
     second: Second,
     writes_last_second: u64,
 }
 
-/// What a pending write changes. Writes to one key replace each other, and the log shows when they took effect.
+/// What a pending write changes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Target {
+    /// One key. Pending writes to one key replace each other, so only the largest of them is reserved.
     Key(Vec<u8>),
-    /// The name of a sequential znode, or of a candidate without a lease, is not known yet, so each write has a number.
+    /// A key whose name is chosen later, such as a sequential znode or the key of a lock. Each such write has a number.
     Unnamed(u64),
 }
 
 /// The writes of the current second.
 struct Second {
     began: Instant,
-    /// Those that this node admitted under the quota, plus the excess of the second before.
+    /// The writes that this node admitted under the quota, plus the excess of the previous second.
     admitted: u64,
-    /// Those to the quota's keys that passed this node, and those in the log. The difference came through other nodes.
+    /// The writes to the quota's keys that passed through this node.
     passed: u64,
+    /// The writes to the quota's keys in the log. Those beyond `passed` came through other nodes.
     logged: u64,
 }
 
-/// Keeps the growth by an admitted write reserved.
+/// Reserves the growth of an admitted write. Dropping it without [`Reservation::settle`] means that the outcome is unknown.
 pub struct Reservation {
     quotas: Arc<Quotas>,
     targets: Vec<(u64, Target)>,
@@ -322,7 +338,7 @@ impl Quotas {
         Arc::new(quotas)
     }
 
-    /// Replaces the quotas. One that differs only in its limits keeps its usage.
+    /// Replaces the quotas. A quota that differs only in its limits keeps its usage.
     pub fn configure(&self, configs: &[QuotaConfig]) {
         let mut all = self.all.lock();
         let mut old = std::mem::take(&mut *all);
@@ -351,7 +367,7 @@ impl Quotas {
         let _ = self.journal.set(journal);
     }
 
-    /// Whether none is configured.
+    /// Whether no quota is configured.
     pub fn is_empty(&self) -> bool {
         !self.has_any.load(SeqCst)
     }
@@ -359,7 +375,7 @@ impl Quotas {
     /// Admits a write.
     ///
     /// # Errors
-    /// It would exceed a quota. A write that adds nothing passes even if the quota is full.
+    /// The write would exceed a quota. A write that adds nothing passes even if the quota is full.
     pub fn admit(self: &Arc<Self>, write: &Write) -> Result<Reservation, QuotaError> {
         match self.journal.get().and_then(Weak::upgrade) {
             Some(journal) => journal.admit(self, write),
@@ -367,8 +383,8 @@ impl Quotas {
         }
     }
 
-    /// Like [`Self::admit`], for the journal. `unstored` returns how much larger a range of znodes is than its keys at a
-    /// revision.
+    /// Admits a write for the [`Journal`]. Given a range of znodes and a revision, `unstored` returns how much the
+    /// journal adds to the keys that the range has at that revision.
     pub fn admit_with(
         self: &Arc<Self>,
         write: &Write,
@@ -418,7 +434,9 @@ impl Quotas {
                     .check(changes.fold(Size::default(), Add::add), unstored)
                     .inspect_err(|_| rejections(quota).increment(1))?;
             }
-            affected.extend((applies || is_covered).then_some((index, applies, is_covered)));
+            if applies || is_covered {
+                affected.push((index, applies, is_covered));
+            }
         }
         let mut reservation = Reservation {
             quotas: Arc::clone(self),
@@ -429,12 +447,15 @@ impl Quotas {
             let quota = &mut all[index];
             quota.second.admitted += u64::from(applies);
             quota.second.passed += u64::from(is_covered);
-            for (range, estimate) in write.changes.iter().filter(|_| applies) {
-                // A put that adds nothing now does so if a delete gets ahead of it.
+            if !applies {
+                continue;
+            }
+            for (range, estimate) in &write.changes {
+                // A put that adds nothing is reserved too, because it adds its whole size if a delete takes effect first.
                 let growth = quota
                     .growth(write, range)
                     .or(write.size(range))
-                    .or(Some(*estimate).filter(|it| *it != Size::default()));
+                    .or(Some(*estimate).filter(|size| *size != Size::default()));
                 let targets = growth.and_then(|growth| quota.reserve(range, growth));
                 reservation
                     .targets
@@ -444,7 +465,7 @@ impl Quotas {
         Ok(reservation)
     }
 
-    /// Makes each quota that covers the keys under `from` and some name also cover those under `to` and that name.
+    /// Makes each quota that covers the prefix `from` + NAME also cover the prefix `to` + NAME.
     pub fn extend_prefixes(&self, from: &[u8], to: &[u8]) {
         for quota in self
             .all
@@ -467,7 +488,7 @@ impl Quotas {
         }
     }
 
-    /// Counts a write of any gateway to the znodes with these keys.
+    /// Counts one write to the znodes with these keys, through whichever gateway it was made.
     pub fn note_node_write(&self, keys: &[impl AsRef<[u8]>]) {
         for quota in self.all.lock().iter_mut() {
             quota.second.logged +=
@@ -498,7 +519,7 @@ impl Quotas {
         if !has_users && !self.all.lock().iter().any(is_covered) {
             return Ok(None);
         }
-        // What etcd will deny must not use up a tenant's quota.
+        // A write that etcd will deny must not use up a tenant's quota, so the caller's permissions are needed.
         let identity = match (self.auth.access_now(&Identity::Unknown), token_of(call)) {
             (Some(Access::Open), _) => None,
             (_, None) => match meridian_home::certificate_user::of(&call.metadata) {
@@ -508,7 +529,7 @@ impl Quotas {
             (Some(Access::HomeOnly), _) if has_users => return Err(QuotaError::NoUsers.into()),
             (Some(Access::HomeOnly) | None, _) if !has_users => None,
             (_, Some(token)) => match self.auth.identify(token).await {
-                // After a new login, the user is known.
+                // This error makes the client log in again, and the new login shows the gateway who the user is.
                 Ok(Identity::Unknown) if has_users => {
                     return Err(EtcdError::INVALID_AUTH_TOKEN.into());
                 }
@@ -641,6 +662,7 @@ impl Quotas {
         }
     }
 
+    /// Sets the ranges of a user's quota to the keys that the user may currently write.
     fn follow_permissions(&self, quota: &mut Quota) {
         if let Some(user) = quota.config.user.clone()
             && let Some(Access::Limited(permissions)) = self.auth.access_now(&Identity::User(user))
@@ -658,33 +680,33 @@ impl Quotas {
         }
     }
 
-    /// Applies the revisions since the last call, or counts again if the replica no longer has them.
+    /// Updates a quota's usage with the revisions since the last call. If the replica's history no longer has those
+    /// revisions, all keys are counted again.
     fn refresh(&self, quota: &mut Quota) {
         let now = Instant::now();
         quota.roll_second(now);
         let rollbacks = self.replica.rollbacks.load(SeqCst);
-        let Some(keyspace) = self.replica.keyspace().filter(|_| self.replica.is_usable()) else {
+        let Some(keyspace) = self.replica.keyspace() else {
             return;
         };
+        if !self.replica.is_usable() {
+            return;
+        }
         let counted = quota
             .counted
             .as_ref()
             .filter(|(of, at, _)| of.as_ptr() == Arc::as_ptr(&keyspace) && *at == rollbacks);
         let changes = counted.and_then(|&(.., revision)| {
-            // A compaction removes the previous values from its own revision.
+            // The growth of a change depends on the previous values, which a compaction at that revision removes.
             let is_complete = |keyspace: &meridian_keyspace::Keyspace| {
                 revision >= keyspace.floor() && revision.next() >= keyspace.first_change()
             };
             keyspace.read(|keyspace| {
-                is_complete(keyspace).then(|| {
-                    (
-                        keyspace.revision(),
-                        keyspace
-                            .changes(revision.next())
-                            .cloned()
-                            .collect::<Vec<_>>(),
-                    )
-                })
+                if !is_complete(keyspace) {
+                    return None;
+                }
+                let changes: Vec<_> = keyspace.changes(revision.next()).cloned().collect();
+                Some((keyspace.revision(), changes))
             })
         });
         let revision = match changes {
@@ -740,8 +762,10 @@ impl Quota {
 
     /// Returns what a put of the key in `range` adds to `stored`, if `write` has its size.
     fn growth(&self, write: &Write, range: &KeyRange) -> Option<Size> {
-        let is_key = self.content(range.span()) == Some(Content::Keys);
-        let new = write.size(range).filter(|_| is_key)?;
+        if self.content(range.span()) != Some(Content::Keys) {
+            return None;
+        }
+        let new = write.size(range)?;
         let (keyspace, _, revision) = self.counted.as_ref()?;
         let query = RangeQuery {
             revision: Some(*revision),
@@ -788,7 +812,10 @@ impl Quota {
             ("keys", limits.keys, growth.keys, total.keys),
             ("bytes", limits.bytes, growth.bytes, total.bytes),
         ] {
-            match limit.filter(|_| growth > 0) {
+            if growth <= 0 {
+                continue;
+            }
+            match limit {
                 Some(_) if self.counted.is_none() => return Err(QuotaError::Loading),
                 Some(limit) if total.max(0) as u64 > limit => {
                     return Err(QuotaError::Full {
@@ -812,7 +839,7 @@ impl Quota {
 
     fn roll_second(&mut self, now: Instant) {
         if now - self.second.began >= SECOND {
-            // Several nodes can admit the same rest of a second. The following seconds make up for that.
+            // Several nodes can each admit the writes that are left in a second. The excess counts against the following seconds.
             let excess = self.config.limits.writes_per_second.map_or(0, |limit| {
                 self.writes().saturating_sub(limit).min(10 * limit)
             });
@@ -845,9 +872,9 @@ impl Quota {
         self.second.logged += u64::from(is_write);
     }
 
-    /// Counts all keys, and returns the revision at which it did.
+    /// Counts all keys of the quota, and returns the revision that was counted.
     fn count(&mut self, keyspace: &Arc<SharedKeyspace>) -> Revision {
-        // This repeats if the revision is compacted before all scans have started.
+        // The loop repeats if the revision is compacted before all scans have started.
         loop {
             let revision = keyspace.revision();
             let scans = self.config.ranges.iter().map(|(range, content)| {
@@ -879,10 +906,12 @@ fn is_single(range: &KeyRange) -> bool {
 
 /// Returns the token that etcd will use for a call.
 pub(crate) fn token_of(call: &Call) -> Option<&[u8]> {
+    if call.method == Method::AuthAuthenticate {
+        return None;
+    }
     let token = call
         .metadata
         .get("token")
-        .or_else(|| call.metadata.get("authorization"));
-    let token = token.filter(|_| call.method != Method::AuthAuthenticate)?;
+        .or_else(|| call.metadata.get("authorization"))?;
     Some(token.as_bytes())
 }

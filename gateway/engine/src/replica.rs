@@ -1,4 +1,8 @@
-//! The replica: its keyspace, its position in the log, and its staleness.
+//! The state of the replica, the gateway's in-memory copy of the home's keys: its keyspace, its position in the log,
+//! and its staleness.
+//!
+//! `replication` writes this state, and reads and watches on other threads use it. A revision is first applied to the
+//! keyspace and then *published*, which wakes the readers that wait for it.
 
 use std::{
     sync::{
@@ -22,7 +26,7 @@ use crate::{epoch::EpochHistory, stamps::StampLog};
 /// The log delivers it within milliseconds, unless the home is unreachable.
 pub(crate) const FLOOR_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of probes whose revision is not applied yet. Further ones are dropped, which can
+/// Maximum number of probes whose revision is not applied yet. Further probes are ignored, which can
 /// only overstate the staleness.
 const PENDING_PROBES_MAX: usize = 64;
 
@@ -31,7 +35,7 @@ const WRITE_SEARCH_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Replica {
-    /// `None` until a complete snapshot is loaded.
+    /// The keys and their recent history. This is `None` until a complete snapshot is loaded.
     pub(crate) keyspace: ArcSwapOption<SharedKeyspace>,
     /// The applied revision. A `Watermark` can only increase, so a rollback replaces it.
     applied: ArcSwap<Watermark>,
@@ -39,14 +43,14 @@ pub(crate) struct Replica {
     compacted: AtomicI64,
     pub(crate) freshness: Freshness,
     pub(crate) epochs: EpochHistory,
-    /// An epoch whose log contains the keyspace's current state. It changes after a rollback, and before the
-    /// first revision of the new epoch becomes visible.
+    /// An epoch whose log contains the keyspace's current state. When the home moves, this changes after any rollback,
+    /// and before the first revision of the new epoch becomes visible.
     pub(crate) state_epoch: AtomicU64,
     /// The last topology record in the replica's own log.
     pub(crate) topology: watch::Sender<Option<Topology>>,
     /// Counts how often the home was restored or replaced by another cluster.
     pub(crate) home_replaced: watch::Sender<u64>,
-    /// A copy of that count that is read without a lock.
+    /// A copy of the count in `home_replaced` that can be read without a lock.
     pub(crate) replacements: AtomicU64,
     pub(crate) is_rolling_back: AtomicBool,
     /// Counts how often the position has moved back.
@@ -117,7 +121,7 @@ impl Replica {
 
     /// Installs a keyspace, unless the home was replaced after the caller read `replacements`.
     pub(crate) fn install(&self, keyspace: &Arc<SharedKeyspace>, replacements: u64) -> bool {
-        // Holding the borrow blocks `invalidate`.
+        // The borrow blocks `invalidate`, so the home cannot be replaced between the comparison and the store.
         let current = self.home_replaced.borrow();
         if *current == replacements {
             self.keyspace.store(Some(Arc::clone(keyspace)));
@@ -144,7 +148,7 @@ impl Replica {
                 let write = self.snapshot_write.lock().clone();
                 return write.filter(|write| write.revision == revision);
             };
-            // A transaction may put a key and then delete it.
+            // A transaction may put a key and then delete it. Only the last event of each key is in the home's state.
             let mut deleted = Vec::new();
             for event in change.events.iter().rev().take(WRITE_SEARCH_MAX) {
                 let record = &event.record;

@@ -1,7 +1,21 @@
-//! Keeps the replica current: loads a snapshot, applies the log, and rolls back what a failover has lost.
+//! Keeps the replica, the gateway's in-memory copy of the home's keys, current.
 //!
-//! A snapshot is installed only when it is complete. The old replica keeps serving until then, unless
-//! it contains lost revisions.
+//! One task, the `Replicator`, is the only writer of the replica. It repeats these steps:
+//!
+//! 1. It downloads a snapshot, builds a keyspace and the frontends' [`DerivedState`] from it, and then installs the
+//!    keyspace. The previous replica keeps serving until then, unless it contains lost revisions.
+//! 2. It follows the log from the next revision on. Each revision goes to the keyspace, the derived state and the
+//!    watchers. Only then are the reads that wait for that revision woken.
+//! 3. If the log fails or stalls, it opens the log again. Before that, it checks that the home still has the
+//!    replica's last write, because the home may have been restored from a backup.
+//! 4. If a failover has lost revisions that the replica contains, it undoes those revisions from the replica's own
+//!    history, and continues with step 2.
+//!
+//! It returns to step 1 only if the home has compacted revisions that the replica lacks, if the home was replaced, or
+//! if the history does not reach back far enough for step 4.
+//!
+//! Readers must never see a partial snapshot, a replica that is ahead of the derived state, or a mixture of two
+//! homes' histories.
 
 use std::{
     convert::Infallible,
@@ -41,14 +55,14 @@ const MIN_BACKOFF: Duration = Duration::from_millis(25);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for opening the log or a snapshot, and for each page: twice the `Home`'s own page timeout.
+/// Timeout for opening the log or a snapshot, and for each page of a snapshot. It is twice the `Home`'s own page timeout.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// The log is reopened if it delivers nothing for two such intervals while the home is ahead. That
-/// leaves time for etcd's largest default request (1.5 MiB), which takes 12 s at 1 Mbit/s.
+/// The log is reopened if it delivers nothing for two such intervals while the home is ahead. Two intervals
+/// leave time for etcd's largest default request (1.5 MiB), which takes 12 s at 1 Mbit/s.
 const STALL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 8000 });
 
-/// The interval grows up to this, because a revision can be much larger than its request.
+/// The stall interval grows up to this limit, because a revision can be much larger than the request that created it.
 const STALL_INTERVAL_MAX: Duration = Duration::from_secs(512);
 
 const REVISIONS_PER_YIELD: usize = 256;
@@ -64,7 +78,7 @@ pub trait DerivedState: Send + Sync + 'static {
     /// Rebuilds the state from a new or rolled-back replica. May block.
     fn rebuild(&self, keyspace: &Arc<SharedKeyspace>);
 
-    /// Runs after `rebuild`, once reads no longer get the previous replica.
+    /// Runs after `rebuild`, once new reads no longer see the previous replica.
     fn on_installed(&self) {}
 
     /// Applies the next revision. Must be fast, because reads wait for it.
@@ -77,7 +91,7 @@ pub(crate) struct Replicator {
     derived: Vec<Arc<dyn DerivedState>>,
     /// The value of [`Engine::replacements`] when the installed snapshot was requested.
     replacements: u64,
-    /// Notified after each snapshot.
+    /// Notified whenever a snapshot has been installed.
     pub(crate) installed: Arc<Notify>,
 }
 
@@ -86,11 +100,12 @@ struct InstalledReplica {
     keyspace: Arc<SharedKeyspace>,
     epoch: Epoch,
     last_rollback: Option<EpochBase>,
-    /// The revision at which an error was last logged.
+    /// The revision at which an error was last logged. A failure that repeats there is not logged again.
     error_logged_at: Option<Revision>,
     watchdog: Watchdog,
 }
 
+/// When to open the log again.
 enum Retry {
     Now,
     Later,
@@ -123,7 +138,8 @@ impl Replicator {
     }
 
     /// Loads a snapshot and follows the log, and starts over when the replica needs a new snapshot.
-    /// Snapshots and the log have separate backoffs, so that an outage of one does not delay the other.
+    ///
+    /// Snapshots and the log have separate backoffs, so that failures of snapshots do not delay the log, or the reverse.
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut outage = Outage::default();
@@ -137,7 +153,7 @@ impl Replicator {
                     tracing::warn!(%reason, "rebuilding the replica from a snapshot");
                     counter!(names::REBUILDS).increment(1);
                     outage = Outage::default();
-                    // Keep backing off if no revision was applied after the snapshot.
+                    // A snapshot that was followed by no revision made no progress, so the backoff keeps growing.
                     if replica.keyspace.revision() > loaded {
                         backoff.reset();
                     }
@@ -179,6 +195,7 @@ impl Replicator {
         }
     }
 
+    /// Downloads a snapshot and installs it as the replica.
     async fn bootstrap(&mut self) -> Result<InstalledReplica, LogError> {
         let started = Instant::now();
         let replacements = self.engine.replacements();
@@ -190,11 +207,12 @@ impl Replicator {
         let limits = self.engine.config.history;
         let restored = spawn_blocking(move || Keyspace::restore(limits, revision, records));
         let keyspace = Arc::new(SharedKeyspace::new(restored.await.map_err(unavailable)?));
-        // Rebuild before installing the replica, so that readers never see it ahead of the derived state.
+        // The derived state is rebuilt first, so that readers never see a replica that is ahead of it.
         self.rebuild_derived(&keyspace).await?;
         let epoch = self.epoch_of(&keyspace);
         self.discard_if_diverged();
         self.engine.replica.state_epoch.store(epoch.get(), SeqCst);
+        // A snapshot of a neighbour's replica is as stale as that replica was. A snapshot of the home is current.
         let as_of = match &provenance {
             Some(source) => source.staleness.and_then(|age| started.checked_sub(age)),
             None => Some(started),
@@ -250,7 +268,10 @@ impl Replicator {
         spawn_blocking(rebuild).await.map_err(unavailable)
     }
 
-    /// Installs a snapshot that has all writes acknowledged before `as_of`, and so also counts as a probe.
+    /// Installs a snapshot as the replica.
+    ///
+    /// The snapshot has all writes that were acknowledged before `as_of`, so it also counts as a probe.
+    /// `replacements` is the value of [`Engine::replacements`] from before the download.
     fn install(
         &mut self,
         keyspace: &Arc<SharedKeyspace>,
@@ -299,7 +320,8 @@ impl Replicator {
         let keyspace = &state.keyspace;
         if let Some(start) = self.divergence(state.epoch, keyspace.revision()) {
             self.roll_back(keyspace, start).await?;
-            // If the same rollback repeats, the log source has not seen the move yet and resent the lost revisions.
+            // If the same rollback repeats, the source of the log has not seen the move yet, and has sent the lost
+            // revisions again. Retrying at once would be a busy loop.
             if state.last_rollback.replace(start) == Some(start) {
                 return Ok(Retry::Later);
             }
@@ -326,9 +348,11 @@ impl Replicator {
             Some(LogError::Diverged { epoch, base }) => {
                 let start = EpochBase { epoch, base };
                 engine.observe_epochs([start]);
-                has_diverged()
-                    .then_some(Retry::Now)
-                    .ok_or(RebuildReason::Diverged(start))
+                if has_diverged() {
+                    Ok(Retry::Now)
+                } else {
+                    Err(RebuildReason::Diverged(start))
+                }
             }
             Some(error @ (LogError::Denied(_) | LogError::Unavailable(_))) => {
                 let from = keyspace.revision().next();
@@ -378,7 +402,8 @@ impl Replicator {
         let engine = &self.engine;
         let revision = commit.revision;
         let current = engine.replica_epoch();
-        // The first revision of an epoch carries its topology record. Deleting the record does not end an epoch.
+        // The first revision of an epoch carries the topology record, the key that names the home and the epoch.
+        // Deleting that key does not end an epoch.
         let is_topology = |put: &&Record| put.key() == topology::KEY && !put.is_tombstone();
         let record = commit.records.iter().find(is_topology);
         let record = record.and_then(|put| engine.trust().read_key(put));
@@ -388,8 +413,8 @@ impl Replicator {
             let text = format!("the source sent revision {revision}, which was lost in a failover");
             return Err(unavailable(text));
         }
-        // Epochs never decrease within one log.
-        let record = record.filter(|_| epoch >= current);
+        // Epochs never decrease within one log, so a record of an earlier epoch is ignored.
+        let record = if epoch >= current { record } else { None };
         if let Some(record) = &record {
             engine.observe_topology(record);
             engine.replica.state_epoch.store(epoch.get(), SeqCst);
@@ -427,7 +452,7 @@ impl Replicator {
         topology.send_if_modified(|current| current.replace(record) != *current);
     }
 
-    /// Returns the epoch of the keyspace's topology record, or else that of the last record in the log.
+    /// Returns the epoch of the topology record in `keyspace`. Without that record, returns the last epoch in the log.
     fn epoch_of(&self, keyspace: &SharedKeyspace) -> Epoch {
         let record = self.topology_in(keyspace);
         let record = record.inspect(|record| self.engine.observe_topology(record));
@@ -447,7 +472,7 @@ impl Replicator {
     ) -> Result<(), RebuildReason> {
         let mode = &self.engine.mode;
         let replica = &self.engine.replica;
-        // Set first, so that `track_mode` cannot return to local mode before the rollback ends.
+        // This flag is set before the mode changes, so that `track_mode` cannot return to local mode during the rollback.
         replica.is_rolling_back.store(true, SeqCst);
         let was_local = mode.transition(Mode::Local, Mode::Starting);
         let tail = lost_tail(keyspace, start);
@@ -481,6 +506,7 @@ impl Replicator {
         }
     }
 
+    /// Moves the replica's position and the watchers back to the last revision that survived a failover.
     fn record_loss(&self, start: EpochBase, tail: &LostTail) {
         let engine = &self.engine;
         let from = self.engine.revision();
@@ -501,7 +527,7 @@ fn lost_tail(keyspace: &SharedKeyspace, start: EpochBase) -> LostTail {
     })
 }
 
-/// Rewinds as soon as no scan reads a later revision.
+/// Undoes the revisions after `to`. Waits briefly for range scans that are still reading those revisions.
 async fn rewind(keyspace: &SharedKeyspace, to: Revision) -> Result<(), RewindError> {
     let started = Instant::now();
     loop {

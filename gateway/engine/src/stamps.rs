@@ -1,6 +1,14 @@
-//! The times and authors of recent revisions. etcd stores neither (decision 0031).
+//! Records the *stamp* of each recent revision: when it was made, and by whom. etcd stores neither (decision 0031).
 //!
-//! Times are kept on a monotonic clock, so a step of the wall clock changes no revision's age (decision 0038).
+//! The history of keys and undo need stamps. Each node records the time at which its replica applied a revision, and
+//! the author of each write that it forwarded. A request for stamps goes to the home's hub, and each node on the way
+//! back fills in only what is still missing, so that all gateways report the same stamps.
+//!
+//! A wrong time could make an operator undo the wrong revisions, so a doubtful time is reported as unknown:
+//!
+//! - While the replica lags behind the home, it applies revisions long after they were made.
+//! - Times are kept on the monotonic clock, so a step of the wall clock changes no revision's age (decision 0038).
+//!   Reported times follow such a step only after it has lasted for ten minutes.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -13,21 +21,22 @@ use meridian_home::{RevisionStamp, StampRequest, StampResponse};
 use meridian_keyspace::Revision;
 use meridian_runtime::{audit::Author, unix_time};
 
-/// 16 MiB, and as many revisions as the replica keeps by default.
+/// Maximum number of stamps. They take 16 MiB, and cover as many revisions as the replica keeps by default.
 const SLOTS_MAX: usize = 1 << 20;
 
-/// About 3 MiB for ordinary names, and 11 MiB for the longest.
+/// Maximum number of distinct authors. They take about 3 MiB with ordinary names, and 11 MiB with the longest.
 const AUTHORS_MAX: usize = 1 << 14;
 
-/// A replica that is further behind cannot tell when its revisions were made.
+/// If the replica lags by more than this, the time at which it applies a revision is not used as the revision's time.
 pub(crate) const LAG_MIN: Duration = Duration::from_secs(5);
 
 const LAGS_MAX: usize = 1024;
 
-/// How far a response may be ahead of the replica.
+/// The response to a write can arrive before the replica has its revision. Its author is recorded only if the write is
+/// at most this many revisions ahead.
 const AHEAD_MAX: usize = 1 << 16;
 
-/// The revision whose stamp is the present, on the clock of the response's other times.
+/// A request for this revision asks for the current time, on the same clock as the other times in the response.
 const NOW: i64 = 0;
 
 /// Clocks that differ by less than this agree.
@@ -39,15 +48,17 @@ const STEP_MS_MIN: u64 = 100;
 /// Reported times follow a step of the wall clock once it has lasted this long.
 const STEP_LASTS_MS: u64 = 600_000;
 
+/// A monotonic clock in Unix milliseconds, and its difference from the wall clock.
 #[derive(Clone, Copy, Default)]
 struct Clock {
     /// The first reading of the monotonic clock and of the wall clock.
     start: Option<(Instant, Duration)>,
     /// What is added to a time when it is reported.
     correction_ms: i64,
-    /// Since when the wall clock has asked for another correction.
+    /// Since when the wall clock has differed from the corrected time.
     stepped_ms: Option<u64>,
-    /// The last step forward. The machine may have been suspended instead, so earlier times select no revision.
+    /// The time of the wall clock's last step forward. A suspension of the machine looks the same as such a step, so
+    /// earlier times cannot be mapped to a revision.
     doubtful_until_ms: u64,
 }
 
@@ -81,9 +92,10 @@ pub(crate) struct StampLog {
     clock: Clock,
     first: i64,
     slots: VecDeque<Slot>,
-    /// How many slots the replica has applied. The others have only an author.
+    /// How many slots the replica has applied. The slots after those have only an author.
     applied: usize,
-    /// The replica's revision and the time when it was loaded. That revision can be much older.
+    /// The revision of the replica's snapshot, and the time when the snapshot was loaded. The revision itself can be
+    /// much older than that time.
     loaded: Option<(i64, u64)>,
     authors: HashSet<Arc<Author>>,
     /// The periods in which the replica was behind the home, oldest first.
@@ -91,7 +103,7 @@ pub(crate) struct StampLog {
 }
 
 impl StampLog {
-    /// The present, on the clock that the other methods expect.
+    /// Returns the current time, on the clock that the other methods expect.
     pub(crate) fn now_ms(&mut self) -> u64 {
         self.clock.read(Instant::now(), unix_time())
     }
@@ -106,7 +118,7 @@ impl StampLog {
         };
     }
 
-    /// Forgets `revision` and all later ones, because a new home uses their numbers again.
+    /// Deletes the stamps from `revision` on, because a new home uses those revision numbers again.
     pub(crate) fn discard_from(&mut self, revision: Revision) {
         self.slots.truncate(self.index(revision.get()).unwrap_or(0));
         self.applied = self.applied.min(self.slots.len());
@@ -136,7 +148,7 @@ impl StampLog {
         self.slots[index].author = self.authors.get(author).cloned();
     }
 
-    /// Keeps the half of the authors that wrote last.
+    /// Keeps the half of the authors that wrote most recently, and removes the others from their slots.
     fn forget_old_authors(&mut self) {
         let mut kept = HashSet::new();
         for slot in self.slots.iter_mut().rev() {
@@ -153,7 +165,7 @@ impl StampLog {
             .retain(|author| kept.contains(&Arc::as_ptr(author)));
     }
 
-    /// Records that the replica was behind in a period. The revisions at those times are unknown.
+    /// Records a period in which the replica was behind the home. The home's revision at those times is unknown.
     pub(crate) fn note_lag(&mut self, lag: Range<u64>) {
         if self.lags.len() >= LAGS_MAX
             && let Some(oldest) = self.lags.pop_front()
@@ -166,8 +178,9 @@ impl StampLog {
         }
     }
 
-    /// Adds what this node knows to the `response` of the node towards the home. That one takes precedence, so
-    /// that all nodes report the same.
+    /// Fills the gaps in `response`, which comes from the next node towards the home.
+    ///
+    /// The values that are already in `response` take precedence, so that all nodes report the same stamps.
     pub(crate) fn complete(
         &self,
         request: &StampRequest,
@@ -185,6 +198,7 @@ impl StampLog {
         {
             let ours = now_ms.saturating_add_signed(correction_ms);
             let theirs = *response.stamps[index].time_ms.get_or_insert(ours);
+            // The clocks of the two nodes disagree, so this node converts its times to the other node's clock.
             if theirs.abs_diff(ours) > CLOCK_TOLERANCE_MS {
                 correction_ms = theirs.wrapping_sub(now_ms) as i64;
             }
@@ -198,8 +212,12 @@ impl StampLog {
             };
             let time_ms = slot.time_ms.saturating_add_signed(correction_ms);
             let is_known = slot.time_ms > 0 && !self.was_behind(slot.time_ms);
-            stamp.time_ms = stamp.time_ms.or(is_known.then_some(time_ms));
-            if let Some(author) = slot.author.as_ref().filter(|_| stamp.author.is_empty()) {
+            if is_known && stamp.time_ms.is_none() {
+                stamp.time_ms = Some(time_ms);
+            }
+            if stamp.author.is_empty()
+                && let Some(author) = &slot.author
+            {
                 stamp.author = author.fields().map(str::to_owned).into();
             }
         }
@@ -216,6 +234,7 @@ impl StampLog {
             .is_some_and(|lag| lag.start + LAG_MIN.as_millis() as u64 <= time_ms)
     }
 
+    /// Returns the revision that was current at `time_ms`, if that is known for certain.
     fn revision_at(&self, time_ms: u64) -> Option<i64> {
         if time_ms < self.clock.doubtful_until_ms
             || self.lags.iter().any(|lag| lag.contains(&time_ms))
@@ -228,7 +247,8 @@ impl StampLog {
         {
             0 => {
                 let (revision, since) = self.loaded?;
-                (revision + 1 == self.first && since <= time_ms).then_some(revision)
+                let was_current = revision + 1 == self.first && since <= time_ms;
+                was_current.then_some(revision)
             }
             count => Some(self.first + count as i64 - 1),
         }

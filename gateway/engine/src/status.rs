@@ -1,4 +1,4 @@
-//! The engine's status and readiness.
+//! Reports the engine's state for the node's status document, and decides whether the gateway is ready for clients.
 
 use meridian_revlog::Epoch;
 use std::{sync::atomic::Ordering, time::Duration};
@@ -38,7 +38,7 @@ pub struct EngineStatus {
     pub home_error: Option<String>,
     /// Time since the home last responded, or else since this node started.
     pub home_silent_ms: u64,
-    /// The home.
+    /// The home's endpoints, as the node's connection to the home describes them.
     pub home: HomeStatus,
     /// The home cluster's id, in hexadecimal as etcdctl prints it.
     pub cluster_id: String,
@@ -46,7 +46,7 @@ pub struct EngineStatus {
     pub keys: u64,
     /// Approximate size of the replica's records and index.
     pub replica_bytes: u64,
-    /// The part of that size that is history.
+    /// The part of `replica_bytes` that is history.
     pub history_bytes: u64,
     /// The oldest revision that the replica can serve.
     pub history_from: i64,
@@ -108,7 +108,7 @@ impl Engine {
     /// `staleness_max` old. A gateway that forwards all reads is ready if the home responds.
     pub fn not_ready(&self, staleness_max: Duration) -> Option<String> {
         let is_usable = self.replica.is_usable();
-        // A load balancer must not remove all gateways during a failover.
+        // All replicas become stale during a failover, and a load balancer must not remove all gateways because of that.
         let staleness_max = staleness_max.max(self.failover_timeout());
         match (self.mode(), self.auth().policy_age(), is_usable) {
             (Mode::Starting, ..) | (Mode::Authorizing, Some(_), false) => {
@@ -121,7 +121,11 @@ impl Engine {
             }
             (Mode::Authorizing, None, _) => {
                 let responds = self.has_leader() || self.health.rejects_anonymous_probes();
-                (!responds).then(|| "the home does not respond".to_owned())
+                if responds {
+                    None
+                } else {
+                    Some("the home does not respond".to_owned())
+                }
             }
             (Mode::Authorizing, Some(age), _) if age > self.config.auth.max_age => {
                 Some("the permissions are older than gateway.auth.max_age".to_owned())

@@ -1,4 +1,5 @@
-//! Tests of the engine against a scripted home.
+//! Tests of the engine against a fake home (`scripted`), in which the tests write revisions and switch on faults.
+//! This file has the functions that the test modules share.
 
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -1,4 +1,8 @@
-//! Evaluates read permissions as etcd does.
+//! The local copy of the home's users and roles (the *policy*), and the permissions that etcd would derive from it.
+//!
+//! The `Authorizer` in the parent module fetches the policy and decides when it may be used. This file merges the
+//! roles of each user into one list of key ranges, so that a read is checked with one search. It also has the probes
+//! with which etcd confirms a user's permissions for linearizable reads.
 
 use std::{
     collections::HashMap,
@@ -24,17 +28,17 @@ pub(super) const ROOT: &str = "root";
 /// The role that gives access to Meridian's reserved keys, besides `root`.
 pub const OPERATOR_ROLE: &str = "meridian-operator";
 
-/// Ranges checked in one call: etcd's default `--max-txn-ops`.
+/// How many ranges one call checks. This is etcd's default `--max-txn-ops`.
 const RANGES_PER_CALL: usize = 128;
 
 /// Who a client is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// This user.
+    /// The client is this user.
     User(Arc<str>),
-    /// One of these users, who all had the role `root`. etcd's API cannot distinguish their tokens.
+    /// The client is one of these users, who all had the role `root`. etcd's API cannot distinguish their tokens.
     OneOfRoots(Arc<[Arc<str>]>),
-    /// Not determined.
+    /// The user could not be determined.
     Unknown,
 }
 
@@ -45,12 +49,12 @@ pub(super) struct Policy {
     no_permissions: Arc<Permissions>,
 }
 
-/// What one user may read.
+/// What one user may read and write.
 #[derive(Default)]
 pub struct Permissions {
     pub(crate) is_root: bool,
     is_operator: bool,
-    /// Sorted, neither overlapping nor adjacent. No `range_end` is empty.
+    /// The ranges that the user may read. They are sorted, and neither overlap nor touch. No `range_end` is empty.
     pub(super) ranges: Vec<ReadRange>,
     /// The ranges that the user may write. They do not overlap.
     pub(crate) writable: Vec<KeyRange>,
@@ -62,17 +66,17 @@ pub struct Permissions {
 #[derive(Clone)]
 pub(super) struct PolicyState {
     pub(super) policy: Option<Arc<Policy>>,
-    /// This node is not permitted to read the home's users.
+    /// Whether the home has refused to let this node read its users.
     pub(super) is_refused: bool,
     /// The policy includes every change acknowledged before this time.
     pub(super) as_of: Instant,
     /// When users or roles were last changed through this gateway.
     pub(super) changed_at: Instant,
-    /// When a probe for floors last showed a change of users.
+    /// When a floor probe (see `local_reads`) last showed a change of users or roles.
     pub(super) probed_change_at: Instant,
     /// Tokens accepted before this time must be checked again.
     pub(super) recheck_tokens_before: Instant,
-    /// The home reports an auth revision (etcd 3.5 and later), which makes polling cheap.
+    /// Whether the home reports an auth revision (etcd 3.5 and later), which makes polling cheap.
     pub(super) has_revision: bool,
     pub(super) token_ttl: Duration,
 }
@@ -91,9 +95,14 @@ impl PolicyState {
         }
     }
 
+    /// Returns the policy if it may be used: the home has confirmed it within `max_age`, and after the last change.
     pub(super) fn confirmed(&self, now: Instant, max_age: Duration) -> Option<&Policy> {
         let is_current = self.as_of >= self.changed_at && now.duration_since(self.as_of) <= max_age;
-        self.policy.as_deref().filter(|_| is_current)
+        if is_current {
+            self.policy.as_deref()
+        } else {
+            None
+        }
     }
 
     pub(super) fn version(&self) -> u64 {
@@ -103,6 +112,7 @@ impl PolicyState {
     pub(super) fn confirm(&mut self, response: &AuthPolicy, as_of: Instant) {
         if response.version != self.version() {
             self.policy = Some(Arc::new(Policy::new(response)));
+            // The change may have invalidated tokens, as a new password does.
             self.recheck_tokens_before = Instant::now();
         }
         self.is_refused = false;
@@ -148,6 +158,7 @@ impl Policy {
         match identity {
             Identity::User(name) => Some(self.of_user(name)),
             Identity::OneOfRoots(names) => {
+                // The token belongs to one of these users, so it has root's permissions only while all of them have.
                 let unchanged = names.iter().all(|name| self.of_user(name).is_root);
                 unchanged.then(|| self.of_user(ROOT))
             }

@@ -1,4 +1,7 @@
-//! Caches the tokens that the home has accepted, with their users.
+//! Caches the tokens that the home has accepted, and finds out which user each token belongs to.
+//!
+//! A JWT contains its user's name. A "simple" token, etcd's default, is a random string. The gateway knows its user
+//! if the login passed through this gateway, and otherwise has to ask the home about one candidate after another.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +19,7 @@ use tokio::time::Instant;
 
 use super::policy::{Identity, Policy, PolicyState, ROOT};
 
-/// Limits of the cache: 64 MiB of tokens. A JWT signed with RSA-4096 has about 800 bytes.
+/// Together with `TOKEN_BYTES_MAX`, this limits the cache to 64 MiB. A JWT signed with RSA-4096 has about 800 bytes.
 const TOKENS_MAX: usize = 32_768;
 pub(super) const TOKEN_BYTES_MAX: usize = 2048;
 
@@ -30,7 +33,7 @@ const CANDIDATES_AT_ONCE: usize = 16;
 #[derive(Default)]
 pub(super) struct Tokens {
     pub(super) accepted: DashMap<Box<[u8]>, AcceptedToken>,
-    /// Most recent first. These are tried first for an unknown token.
+    /// The users of recent tokens, newest first. They are the first candidates for an unknown token.
     recent_users: Mutex<VecDeque<Arc<str>>>,
 }
 
@@ -38,7 +41,7 @@ pub(super) struct AcceptedToken {
     pub(super) identity: Identity,
     /// When the token was last sent in a call that the home accepted.
     pub(super) checked_at: Instant,
-    /// How long after `checked_at` a JWT expires; none for a simple token.
+    /// How long after `checked_at` a JWT expires. It is `None` for a simple token.
     pub(super) jwt_ttl: Option<Duration>,
 }
 
@@ -49,7 +52,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Does not verify the signature: use it only on a token that the home has accepted.
+    /// Decodes the claims of a JWT. The signature is not verified, so use this only on a token that the home has accepted.
     pub(super) fn parse(token: &[u8]) -> Option<Self> {
         let parts: Vec<_> = token.splitn(4, |byte| *byte == b'.').collect();
         let [_, claims, _] = parts[..] else {
@@ -71,6 +74,7 @@ impl Tokens {
             return;
         }
         if self.accepted.len() >= TOKENS_MAX {
+            // A full cache drops a random sixteenth of its tokens. Those tokens are checked again at their next use.
             self.accepted.retain(|_, _| fastrand::u8(..16) != 0);
         }
         if let Identity::User(name) = &identity {
@@ -93,14 +97,19 @@ impl Tokens {
             .retain(|_, token| now.duration_since(token.checked_at) < IDLE_TIMEOUT);
     }
 
-    /// Returns the cached identity, or `None` if it must be looked up again. After users or roles change, that
-    /// applies to [`Identity::Unknown`], and to [`Identity::OneOfRoots`] if one of its users is no longer root.
+    /// Returns the cached identity of `token`, or `None` if the identity must be looked up.
+    ///
+    /// After users or roles have changed, two kinds of cached identity must be looked up again: [`Identity::Unknown`],
+    /// and [`Identity::OneOfRoots`] if one of its users is no longer root.
     pub(super) fn identity(&self, token: &[u8], state: &PolicyState) -> Option<Identity> {
         let accepted = self.accepted.get(token)?;
         let policy = state.policy.as_ref()?;
         let is_usable = policy.permissions(&accepted.identity).is_some();
-        (is_usable || accepted.checked_at >= state.recheck_tokens_before)
-            .then(|| accepted.identity.clone())
+        if is_usable || accepted.checked_at >= state.recheck_tokens_before {
+            Some(accepted.identity.clone())
+        } else {
+            None
+        }
     }
 
     fn candidates(&self, policy: &Policy) -> Vec<Arc<str>> {
@@ -113,8 +122,10 @@ impl Tokens {
             .collect()
     }
 
-    /// Finds a token's user by trial. etcd has no "who am I" call, but a user without the role `root`
-    /// may look up only itself.
+    /// Finds a token's user by trial.
+    ///
+    /// etcd has no call that returns the caller's name. But a user without the role `root` may look up only their own
+    /// account, so the lookup that succeeds with the token names its user.
     pub(super) async fn try_users(
         &self,
         check: TokenCheck<'_>,

@@ -1,4 +1,4 @@
-//! Who may read the replica while authentication is enabled.
+//! Tests of who may read the replica while authentication is enabled.
 
 use meridian_home::cluster::Credentials;
 use tokio::time::timeout;

@@ -1,4 +1,4 @@
-//! Switchovers and failovers: only lost revisions are rolled back, and only affected watches end.
+//! Tests of the engine when the home moves: only lost revisions are rolled back, and only the affected watches end.
 
 use meridian_revlog::topology;
 

@@ -1,4 +1,4 @@
-//! Read levels, acknowledged writes, lease renewals and derived state.
+//! Tests of read levels, acknowledged writes, lease renewals and derived state.
 
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
@@ -159,11 +159,11 @@ async fn concurrent_reads_send_exactly_one_probe() {
     let (engine, _tasks) = ready_engine(&home, |config| config.probe_interval = long).await;
     let before = home.probes.load(Ordering::SeqCst);
     for _ in 0..20 {
-        let (one, other) = tokio::join!(
+        let (first, second) = tokio::join!(
             read(&engine, Level::Linearizable),
             read(&engine, Level::Linearizable)
         );
-        assert!(one.is_ok() && other.is_ok());
+        assert!(first.is_ok() && second.is_ok());
     }
     assert_eq!(home.probes.load(Ordering::SeqCst) - before, 20);
 }

@@ -1,4 +1,4 @@
-//! Watches: live, from local history and from the home.
+//! Tests of watches: live ones, those that read the replica's history, and those that read older history from the home.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ async fn many_watchers_of_a_large_revision_delay_neither_the_replica_nor_other_w
             .await;
         next_delivery(&hostile).await;
     }
-    // One is served within the budget, and the other only matches beyond it.
+    // The dispatcher serves the early watcher within its budget, and reaches the late watcher only beyond the budget.
     let early = watch_from(&engine, 0).await;
     let late = engine.open_watch_stream(None);
     late.create(
@@ -236,7 +236,7 @@ async fn remote_watch_is_retried_with_backoff() {
 #[tokio::test]
 async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
     let home = ScriptedHome::new();
-    // More than the queue holds, so the read is still in progress when it is canceled.
+    // These revisions exceed the queue's size, so the read is still in progress when it is canceled.
     for _ in 0..300 {
         home.commit(&[("a", &"v".repeat(32 << 10))]);
     }
@@ -298,7 +298,7 @@ async fn stalled_remote_watches_release_their_permits() {
         home.commit(&[("a", &"v".repeat(3 << 20))]);
     }
     // Without room to share the history, each watch reads it by itself.
-    let (engine, _tasks) = ready_engine(&home, |it| it.history.bytes = 1000).await;
+    let (engine, _tasks) = ready_engine(&home, |config| config.history.bytes = 1000).await;
     let mut stalled = Vec::new();
     for _ in 0..64 {
         let stream = watch_from(&engine, 2).await;
@@ -450,8 +450,9 @@ async fn assert_resumed(home: &ScriptedHome, engine: &Engine, watches: &[WatchSp
         for (id, watch) in (0..).zip(*watches) {
             let changes = home
                 .keyspace
-                .read(|it| it.changes(watch.start).cloned().collect::<Vec<_>>());
-            let matches = |change: &&Arc<Change>| change.events.iter().any(|it| watch.matches(it));
+                .read(|keyspace| keyspace.changes(watch.start).cloned().collect::<Vec<_>>());
+            let matches =
+                |change: &&Arc<Change>| change.events.iter().any(|event| watch.matches(event));
             let revisions = changes.iter().filter(matches).map(|change| change.revision);
             expected.insert(id, revisions.collect());
         }
@@ -498,7 +499,8 @@ async fn watches_resume_whatever_part_of_the_history_fits_into_memory() {
     for (history_bytes, reads_max) in [(1000, 1010), (100_000, 420), (400_000, 60)] {
         let home = ScriptedHome::new();
         let watches = write_keys_twice(&home, 500, &"v".repeat(10_000));
-        let (engine, _tasks) = ready_engine(&home, |it| it.history.bytes = history_bytes).await;
+        let (engine, _tasks) =
+            ready_engine(&home, |config| config.history.bytes = history_bytes).await;
         assert_resumed(&home, &engine, &watches).await;
         let reads = home.remote_watches.load(Ordering::SeqCst);
         assert!(reads <= reads_max, "{history_bytes}: {reads}");

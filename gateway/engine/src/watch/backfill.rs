@@ -1,8 +1,12 @@
-//! History from before the replica's, fetched once for all watchers that need it.
+//! Holds revisions that are older than the replica's history, fetched once for all watchers that need them.
 //!
-//! After a gateway's restart, every client resumes its watches at revisions that the new replica lacks. The backfill
-//! gets those revisions from a neighbour or the home in segments, the newest first, and indexes them by key. It is dropped after
-//! [`LIFETIME`].
+//! After a gateway's restart, every client resumes its watches at revisions that the new replica lacks. One watch at
+//! the home for each of them would take minutes. Instead, `catch_up` fetches those revisions for the whole key range,
+//! from another gateway or from the home. It fetches them in *segments*, the newest first, because most watchers
+//! need only recent revisions.
+//!
+//! A segment has an index from keys to revisions, and as many of the changes as fit into memory. The index alone
+//! lets a watcher of a quiet key skip the whole segment. Each segment is dropped after [`LIFETIME`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,21 +19,23 @@ use meridian_keyspace::{Change, KeyRange, KeySpan, Revision};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// Longer than clients take to reconnect.
+/// How long a segment is kept. This is longer than clients take to reconnect.
 pub(super) const LIFETIME: Duration = Duration::from_secs(60);
 
-/// Fewer watchers read their own ranges, which is less to transfer.
+/// If fewer watchers are waiting, each reads its own range from the home, which transfers less data.
 const WATCHERS_MIN: usize = 8;
 
-/// etcd sends 1,000 revisions per 100 ms to one watch. In that time it serves a dozen or more quiet watches by themselves,
-/// so a watcher justifies fetching this many revisions.
+/// How many revisions are worth fetching from the home for each waiting watcher. etcd sends 1,000 revisions per 100 ms
+/// to one watch. In the same time it could serve a dozen or more separate watches of quiet keys.
 const REVISIONS_PER_WATCHER: usize = 100;
 
-/// About two seconds of etcd's pace. Watchers of recent revisions wait no longer for those of older ones.
+/// Maximum length of a segment, which etcd sends in about two seconds. A watcher can continue only when its segment is
+/// complete, so longer segments would delay the watchers of recent revisions.
 const SEGMENT_REVISIONS_MAX: i64 = if cfg!(test) { 200 } else { 20_000 };
 
-/// The memory of a key in the index besides its bytes, and that of one of its revisions.
+/// The memory that the index needs for a key, in addition to the key's own bytes.
 const KEY_BYTES: usize = 80;
+/// The memory that the index needs for each revision of a key.
 const REVISION_BYTES: usize = 16;
 
 /// The history of one key range.
@@ -43,9 +49,9 @@ pub(super) struct Backfill {
 
 #[derive(Default)]
 struct State {
-    /// The replica's number of rollbacks when the segments were fetched. They are void after another one.
+    /// The replica's number of rollbacks when the segments were fetched. Another rollback makes the segments invalid.
     rollbacks: u64,
-    /// By first revision. They do not overlap.
+    /// The segments, by their first revision. They do not overlap.
     segments: BTreeMap<Revision, Arc<Segment>>,
     /// How many watchers wait for each revision.
     waiting: BTreeMap<Revision, usize>,
@@ -54,19 +60,19 @@ struct State {
 
 /// The revisions of the next segment.
 pub(super) struct Plan {
-    /// If a neighbour has them.
+    /// The revisions to copy if another gateway of the region has them.
     pub(super) nearby: RangeInclusive<Revision>,
-    /// Otherwise. `None` if the watchers should rather read their own ranges.
+    /// The revisions to fetch from the home otherwise. `None` means that each watcher should read its own range.
     pub(super) from_home: Option<RangeInclusive<Revision>>,
 }
 
 /// The revisions that have changed each key, in order.
 type KeyIndex = BTreeMap<Box<[u8]>, SmallVec<[Revision; 2]>>;
 
-/// Consecutive revisions.
+/// A run of consecutive revisions, indexed by key.
 pub(super) struct Segment {
     pub(super) revisions: RangeInclusive<Revision>,
-    /// `None` if it did not fit into memory.
+    /// The index, or `None` if it did not fit into memory.
     index: Option<KeyIndex>,
     index_bytes: usize,
     /// The newest changes that fit into memory, in order.
@@ -74,19 +80,20 @@ pub(super) struct Segment {
     change_bytes: usize,
     /// `changes` lacks nothing from this revision on.
     complete_from: Revision,
-    /// The memory that the index and the changes may take, each.
+    /// The memory that the index may take.
     index_bytes_max: usize,
+    /// The memory that the changes may take.
     change_bytes_max: usize,
 }
 
 /// The next part of a watcher's history.
 pub(super) struct Step {
-    /// In order. Includes every change up to `through` that concerns the watcher.
+    /// Changes in order. They include every change up to `through` that concerns the watcher.
     pub(super) changes: Vec<Arc<Change>>,
     pub(super) through: Revision,
 }
 
-/// Counts a watcher as waiting until it is dropped.
+/// A guard that counts a watcher as waiting for a revision.
 pub(super) struct Waiting<'a>(&'a Backfill, Revision);
 
 impl Backfill {
@@ -111,8 +118,11 @@ impl Backfill {
     pub(super) fn segment(&self, rollbacks: u64, revision: Revision) -> Option<Arc<Segment>> {
         let state = self.state.lock();
         let (_, segment) = state.segments.range(..=revision).next_back()?;
-        (state.rollbacks == rollbacks && segment.revisions.contains(&revision))
-            .then(|| Arc::clone(segment))
+        if state.rollbacks == rollbacks && segment.revisions.contains(&revision) {
+            Some(Arc::clone(segment))
+        } else {
+            None
+        }
     }
 
     /// The oldest revision of any segment.
@@ -137,8 +147,8 @@ impl Backfill {
         let later = state.segments.range(next.next()..).next();
         let end = later.map_or(local, |(first, _)| local.min(*first));
         let earlier = state.segments.range(..=next).next_back();
-        let gap = earlier.map_or(compacted, |(_, it)| {
-            compacted.max(it.revisions.end().next())
+        let gap = earlier.map_or(compacted, |(_, segment)| {
+            compacted.max(segment.revisions.end().next())
         });
         let back_by = |revisions: i64| {
             let limit = gap.max(Revision::new(end.get() - revisions));
@@ -149,7 +159,10 @@ impl Backfill {
         let justified = (state.waiting_total * REVISIONS_PER_WATCHER) as i64;
         let is_justified =
             state.waiting_total >= WATCHERS_MIN && end.get() - next.get() <= justified;
-        (gap..end).contains(&next).then(|| Plan {
+        if !(gap..end).contains(&next) {
+            return None;
+        }
+        Some(Plan {
             nearby: back_by(end.get()),
             from_home: is_justified.then(|| back_by(justified)),
         })
@@ -185,7 +198,7 @@ impl Backfill {
 
     /// Drops the segment that starts at `first`.
     pub(super) fn remove(&self, first: Revision) {
-        // Freed after the lock is released.
+        // The variable delays freeing the segment until the lock is released.
         let _segment = self.state.lock().segments.remove(&first);
     }
 }
@@ -232,7 +245,7 @@ impl Segment {
         self.index.is_some()
     }
 
-    /// Leaves these revisions to each watcher's own read.
+    /// Drops the contents of this segment, so that each watcher reads these revisions from the home by itself.
     pub(super) fn give_up(&mut self) {
         self.index = None;
         self.index_bytes = 0;
@@ -251,10 +264,17 @@ impl Segment {
         changes_max: usize,
     ) -> Option<Step> {
         let last = *self.revisions.end();
-        let position = |revision| self.changes.partition_point(|it| it.revision < revision);
+        let position = |revision| {
+            self.changes
+                .partition_point(|change| change.revision < revision)
+        };
         let changes: Vec<_> = match self.revisions_in(span, next, visits_max).as_deref() {
             Some([first, ..]) if *first < self.complete_from => {
-                return (*first > next).then(|| Step {
+                // The change itself did not fit into memory, but the watcher can skip the revisions before it.
+                if *first <= next {
+                    return None;
+                }
+                return Some(Step {
                     changes: Vec::new(),
                     through: first.previous(),
                 });
@@ -272,7 +292,8 @@ impl Segment {
         Some(Step::of(changes, changes_max, last))
     }
 
-    /// See [`meridian_keyspace::Keyspace::revisions_in`].
+    /// Returns the revisions from `from` on that changed a key in `span`, or `None` if that takes more than
+    /// `visits_max` visits. [`meridian_keyspace::Keyspace::revisions_in`] does the same for the replica.
     fn revisions_in(
         &self,
         span: KeySpan<'_>,
@@ -295,12 +316,13 @@ impl Segment {
 }
 
 impl Step {
-    /// `changes` are the first ones up to `last`. If there are `changes_max`, more may follow.
+    /// Returns the step for `changes`, which were read from a history that ends at `last`. If there are `changes_max`
+    /// changes, the read was cut short, and the step ends at the last of them.
     pub(super) fn of(changes: Vec<Arc<Change>>, changes_max: usize, last: Revision) -> Self {
-        let cut_at = changes.last().filter(|_| changes.len() == changes_max);
-        Self {
-            through: cut_at.map_or(last, |change| change.revision),
-            changes,
-        }
+        let through = match changes.last() {
+            Some(change) if changes.len() == changes_max => change.revision,
+            _ => last,
+        };
+        Self { changes, through }
     }
 }

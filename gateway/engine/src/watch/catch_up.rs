@@ -1,5 +1,16 @@
-//! Brings a lagging watcher up to date: from the replica's history or, for older revisions, from a neighbour or the home. Many
-//! such watchers share one read, the [`Backfill`].
+//! Brings a lagging watcher up to date, one bounded step at a time.
+//!
+//! The watcher's next revisions come from the first of these sources that has them:
+//!
+//! 1. The replica's history.
+//! 2. The [`Backfill`], which holds older revisions. It is fetched once, from another gateway of the region or from
+//!    the home, when many watchers need the same revisions.
+//! 3. A *remote watch*: a watch of the watcher's own range at the home, which ends as soon as it reaches the
+//!    revisions that are in memory.
+//!
+//! Remote watches cost memory here and work at the home, so they are limited per client and per gateway. They never
+//! deliver a revision that the replica has not applied, because only a rollback of the replica cancels the watchers
+//! that have seen a lost revision.
 
 use std::{
     ops::RangeInclusive,
@@ -40,7 +51,7 @@ const STEP_REVISIONS: usize = 1000;
 /// Bytes of changes delivered in one step. A larger revision is still delivered completely.
 const STEP_BYTES: usize = 512 << 10;
 
-/// Events examined in one step, likewise.
+/// Events examined in one step. A larger revision is still examined completely.
 const STEP_EVENTS: usize = 8192;
 
 /// Keys and versions of a watcher's range that one step looks up, before it reads all changes instead.
@@ -49,7 +60,7 @@ const STEP_VISITS: usize = 4096;
 /// How long a watcher that needs older history waits for others to share a read with.
 const GATHER_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a watcher waits for the reads of others, before it reads its own range.
+/// How long a watcher waits for the backfill, before it reads its own range from the home.
 const BACKFILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A new cluster starts at revision 1, which has no events.
@@ -78,7 +89,7 @@ pub(crate) struct Watches {
     log: Arc<dyn Log>,
     tasks: TaskGroup,
     remote_permits: Semaphore,
-    /// One for each prefix that this node may read.
+    /// One backfill for each key prefix that this node may read.
     backfills: Vec<Arc<Backfill>>,
 }
 
@@ -148,14 +159,19 @@ impl Watches {
         None
     }
 
-    /// The oldest revision that watchers can get from before the replica's history.
+    /// Returns the oldest revision in any backfill.
     pub(crate) fn oldest_backfilled(&self) -> Option<Revision> {
-        self.backfills.iter().filter_map(|it| it.first()).min()
+        self.backfills
+            .iter()
+            .filter_map(|backfill| backfill.first())
+            .min()
     }
 
     fn backfill(&self, cursor: &CatchUpCursor) -> Option<&Arc<Backfill>> {
         let start = cursor.spec.range.span().start;
-        self.backfills.iter().find(|it| it.range.contains(start))
+        self.backfills
+            .iter()
+            .find(|backfill| backfill.range.contains(start))
     }
 
     /// Returns the watcher's next changes, as far as they are in memory.
@@ -207,7 +223,7 @@ impl Watches {
         self.tasks.spawn("remote-watch", async move {
             let _waiting = watches
                 .backfill(&cursor)
-                .map(|it| it.wait_for(cursor.next.max(FIRST_WRITE)));
+                .map(|backfill| backfill.wait_for(cursor.next.max(FIRST_WRITE)));
             // Allocate the large future only when it is first polled. Most of these tasks are still
             // waiting for the client's limit on concurrent history reads.
             let serving = async { Box::pin(watches.run_remote(&queue, cursor)).await };
@@ -280,7 +296,10 @@ impl Watches {
             return Ok(false);
         };
         let is_in_memory = || {
-            let history = self.replica.keyspace().map(|it| self.history(&it, cursor));
+            let history = self
+                .replica
+                .keyspace()
+                .map(|keyspace| self.history(&keyspace, cursor));
             matches!(history, Some(History::Available(_) | History::Compacted(_)))
         };
         if !is_in_memory() {
@@ -298,17 +317,24 @@ impl Watches {
             let local = keyspace.read(Keyspace::first_change);
             let compacted = keyspace.read(Keyspace::compacted);
             let plan = backfill.plan(rollbacks, cursor.next.max(FIRST_WRITE), compacted, local);
-            let Some(plan) = plan.filter(|_| !is_in_memory()) else {
+            let Some(plan) = plan else {
                 break;
             };
+            // Another watcher may have fetched the revisions while this watcher waited for the lock.
+            if is_in_memory() {
+                break;
+            }
             let copying = timeout_at(deadline, self.copy_nearby(backfill, plan.nearby));
             if let Ok(Some(segment)) = copying.await {
                 self.keep(backfill, rollbacks, segment);
                 continue;
             }
-            let Some(revisions) = plan.from_home.filter(|_| fits(0)) else {
+            let Some(revisions) = plan.from_home else {
                 break;
             };
+            if !fits(0) {
+                break;
+            }
             let mut segment = backfill.new_segment(revisions);
             match self.fill(backfill, &mut segment).await {
                 Ok(()) => self.keep(backfill, rollbacks, segment),
@@ -316,7 +342,7 @@ impl Watches {
                     if compacted > *segment.revisions.start()
                         && rollbacks == self.replica.rollbacks.load(SeqCst) =>
                 {
-                    // This cancels the watchers of older revisions, without a read for each.
+                    // Compacting the replica cancels all watchers of older revisions, without a read at the home for each.
                     self.replica.compact(compacted);
                 }
                 Err(WatchError::Compacted { .. }) => break,
@@ -326,7 +352,7 @@ impl Watches {
         Ok(is_in_memory())
     }
 
-    /// Copies the newest of `revisions` from a neighbour, as far back as it has them.
+    /// Copies the newest part of `revisions` from another gateway of the region, as far back as that gateway has them.
     async fn copy_nearby(
         &self,
         backfill: &Backfill,
@@ -344,7 +370,7 @@ impl Watches {
             }
             part = fetch(next..=last)
                 .await
-                .filter(|it| *it.revisions.start() == next)?;
+                .filter(|part| *part.revisions.start() == next)?;
         }
     }
 
@@ -356,7 +382,7 @@ impl Watches {
             let mut changes = batch
                 .changes
                 .into_iter()
-                .take_while(|it| it.revision <= last);
+                .take_while(|change| change.revision <= last);
             if !changes.all(|change| segment.push(change)) || batch.complete_to >= last {
                 return Ok(());
             }
@@ -457,7 +483,8 @@ fn read_history(keyspace: &Keyspace, span: KeySpan<'_>, from: Revision) -> Histo
     if from < keyspace.first_change() && from <= keyspace.revision() {
         return History::Evicted;
     }
-    // A quiet range must not cost a look at every change, nor a large one a look at every key.
+    // Looking up the keys of the range is cheaper if the range is small, and scanning the changes is cheaper if they
+    // are few. So the lookup gives up after as many visits as the scan would need.
     let unread = usize::try_from(keyspace.revision().get() - from.get()).unwrap_or(0);
     let changes = match keyspace.revisions_in(span, from, STEP_VISITS.min(unread)) {
         Some(revisions) => {

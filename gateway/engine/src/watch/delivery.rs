@@ -1,4 +1,4 @@
-//! What a client watches, and what it receives.
+//! The types that a frontend exchanges with a watch stream: what a client watches, and the messages that it receives.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ pub struct WatchId(pub i64);
 /// The options of a watcher.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
-    /// The id that the client chose; `None` for the next unused one.
+    /// The id that the client chose. With `None`, the stream assigns the next unused id.
     pub id: Option<WatchId>,
     /// The keys to watch.
     pub range: KeyRange,
     /// Keys inside `range` whose events are not delivered.
     pub excluded: Option<KeySpan<'static>>,
-    /// The first revision to deliver; zero for the next one.
+    /// The first revision to deliver. Zero starts after the current revision.
     pub start: Revision,
     /// Deliver puts.
     pub puts: bool,
@@ -95,12 +95,12 @@ impl DeliveryKind {
 /// Why a watcher ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cancellation {
-    /// The client canceled it.
+    /// The client canceled the watcher.
     Requested,
-    /// It needs history before this revision, which is compacted.
+    /// The watcher needs history before this revision, and that history is compacted.
     Compacted(Revision),
-    /// It cannot continue, for this reason.
+    /// The watcher cannot continue, for this reason.
     Failed(String),
-    /// It delivered revisions that were lost when this epoch began.
+    /// The watcher has delivered revisions that a failover lost when this epoch began.
     Lost(EpochBase),
 }

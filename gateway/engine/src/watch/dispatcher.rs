@@ -1,9 +1,16 @@
-//! Tracks all watchers, and queues each applied change for those that match it.
+//! Tracks the watchers of all streams, and queues each applied change for the watchers that match it.
 //!
-//! For a live watcher, all matching changes from `Watcher::next` to `Dispatcher::dispatched` were queued.
+//! A watcher is in one `Phase` at a time. The dispatcher queues changes only for `Live` watchers. In the other phases,
+//! `catch_up` reads the history for the watcher, and reports its progress with `Dispatcher::advance`. The watcher
+//! becomes live again once it has read everything that was dispatched. Both happen under the dispatcher's lock, so no
+//! revision is missed or delivered twice in between.
 //!
-//! The replica waits for the dispatcher, so its work has a budget. Beyond that, it takes the watchers that match
-//! out of its index. They read the history in their client's own task, which gets only its share of the CPU.
+//! The replica waits for the dispatcher, so one client with very many watchers could delay every read. Therefore the
+//! dispatcher's work has a budget. Watchers that match beyond the budget leave the index and catch up in their
+//! client's own task, which gets only its share of the CPU.
+//!
+//! After a failover has lost revisions, a watcher whose client may have seen any of them is canceled. All other
+//! watchers continue in the new home's history.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -22,21 +29,24 @@ use super::{
 };
 use crate::epoch::EpochBase;
 
-/// Maximum number of stored rollbacks. A catch-up read needs only the rollbacks that happened while it
-/// ran, and it runs for seconds.
+/// Maximum number of stored rollbacks. A read of history needs only the rollbacks that happened during that
+/// read, which takes seconds.
 const ROLLBACKS_MAX: usize = 64;
 
-/// The budget: one visit of a watcher per interval, which is about a quarter of a core, and bursts of some 10 ms.
+/// The budget allows one visit of a watcher per interval on average, which takes about a quarter of a core.
 const VISIT_INTERVAL: Duration = Duration::from_nanos(200);
+/// The budget allows bursts of this many visits, which take about 10 ms.
 const VISITS_MAX: u32 = 1 << 17;
 
 #[derive(Default)]
 pub(crate) struct Dispatcher {
-    /// Has every live watcher. Others leave it when they match a change beyond the budget.
+    /// Finds the slots of the watchers of a key. It contains every live watcher. A watcher in another phase stays in the
+    /// index until it matches a change beyond the budget.
     index: WatchIndex<u32>,
     /// When the budget is full again.
     rested_at: Option<Instant>,
     watchers: Slab<Watcher>,
+    /// The last revision that was dispatched. Every live watcher has been offered all changes up to this revision.
     pub(super) dispatched: Revision,
     last_serial: u64,
     /// The number of rollbacks so far.
@@ -53,12 +63,14 @@ struct Watcher {
     phase: Phase,
     /// The effective start revision.
     first: Revision,
-    /// Revisions below this one are not delivered (again).
+    /// Revisions below `next` have been delivered already, or are before the watcher's start.
     next: Revision,
     is_indexed: bool,
-    /// Prevents a second delivery of a revision that has several matching events.
+    /// The last revision that matched. It prevents a second delivery of a revision that has several matching events.
     last_matched: Revision,
+    /// The last revision whose events were queued or delivered.
     last_event: Revision,
+    /// The revision of the last progress notification.
     last_progress: Revision,
     /// Cancels the task that reads from the home for this watcher.
     remote_task: Option<DropGuard>,
@@ -66,15 +78,15 @@ struct Watcher {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Receives each change as it is applied.
+    /// The watcher receives each change as it is applied.
     Live,
-    /// Reads local history.
+    /// The watcher reads the history that is in memory.
     Lagging,
-    /// Needs local history, and waits for a new replica.
+    /// The watcher needs history, and waits for a replica to be loaded.
     Parked,
-    /// Reads from the home until it reaches local history.
+    /// The watcher reads from the home until it reaches the history that is in memory.
     Remote,
-    /// Its cancellation is scheduled.
+    /// The watcher's cancellation is scheduled.
     Ended,
 }
 
@@ -84,7 +96,7 @@ pub(super) struct CatchUpCursor {
     pub(super) handle: WatcherHandle,
     pub(super) spec: Arc<WatchSpec>,
     pub(super) next: Revision,
-    /// Detects a rollback during the read.
+    /// The dispatcher's number of rollbacks when the read began. A difference reveals a rollback during the read.
     generation: usize,
 }
 
@@ -129,7 +141,8 @@ impl Dispatcher {
 
     /// Takes watchers out of the index while a revision is dispatched. They catch up from history.
     fn defer(&mut self, slots: Vec<u32>) {
-        // Adding a range to a new index costs about as much as removing one.
+        // Inserting a range costs about as much as removing a range. So if most watchers leave, building a new index
+        // of the remaining watchers is cheaper.
         let rebuilds = slots.len() > self.watchers.len() / 2;
         for slot in slots {
             let watcher = &mut self.watchers[slot as usize];
@@ -265,7 +278,11 @@ impl Dispatcher {
     /// Returns the watcher if it still exists and is in one of `phases`.
     fn find(&mut self, handle: WatcherHandle, phases: &[Phase]) -> Option<&mut Watcher> {
         let watcher = self.watchers.get_mut(handle.slot as usize)?;
-        (watcher.handle == handle && phases.contains(&watcher.phase)).then_some(watcher)
+        if watcher.handle == handle && phases.contains(&watcher.phase) {
+            Some(watcher)
+        } else {
+            None
+        }
     }
 
     pub(super) fn cursor(&mut self, handle: WatcherHandle) -> Option<CatchUpCursor> {
@@ -302,7 +319,7 @@ impl Dispatcher {
         match rollback {
             None if is_current => {
                 (watcher.phase, watcher.next) = (Phase::Live, cursor.next);
-                // A progress request may be waiting for this.
+                // A progress request may be waiting for this watcher to become live.
                 watcher.queue.wake.notify_one();
                 if !std::mem::replace(&mut watcher.is_indexed, true) {
                     self.index.insert(&cursor.spec.range, cursor.handle.slot);
@@ -345,7 +362,7 @@ impl Dispatcher {
         Some(fits)
     }
 
-    /// Returns the revision for a progress notification, if these watchers have received everything.
+    /// Returns the revision for a progress notification, if all watchers in `handles` have received all their events.
     pub(super) fn confirm_progress(
         &mut self,
         queue: &StreamQueue,

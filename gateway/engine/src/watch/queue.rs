@@ -1,4 +1,9 @@
-//! The queue of deliveries for one client stream.
+//! The queue between the dispatcher, which must never wait, and one client's watch stream, which may be slow.
+//!
+//! The queue holds changes and the responses to create and cancel requests, in the order in which the client must
+//! receive them. It is limited in bytes. When a change does not fit, the dispatcher schedules its watcher to catch up
+//! from history instead. That catch-up starts only after the items that were queued before it have been taken, so that
+//! the watcher's events stay in order.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
@@ -13,18 +18,18 @@ use tokio::sync::Notify;
 
 use super::delivery::{Cancellation, Delivery, DeliveryKind, WatchId, WatchSpec};
 
-/// Queues are charged to their client in steps of this size, rounded down.
+/// A queue counts towards its client's memory limit in steps of this size, rounded down.
 const CHARGE_STEP_BYTES: usize = 16 << 10;
 
 /// Capacity that an idle queue may keep, in addition to two entries per watcher.
 const SPARE_ENTRIES: usize = 128;
 
-/// Bytes of changes queued for one stream: 1,000 revisions of 4 KiB. Beyond this, or beyond the
-/// client's limit, the stream's watchers read from history instead.
+/// Maximum bytes of changes in one queue: 1,000 revisions of 4 KiB. Beyond this size, or beyond the
+/// client's memory limit, the stream's watchers read from history instead.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 const QUEUE_CHANGES_MAX: usize = 1 << 16;
 
-/// Bytes taken at a time. This keeps a response below the 4 MiB that most gRPC clients accept.
+/// How many bytes are taken at a time. This keeps a response below the 4 MiB that most gRPC clients accept.
 const TAKE_BYTES: usize = 512 << 10;
 
 /// Maximum number of unread create and cancel responses. Further requests wait.
@@ -69,7 +74,7 @@ enum Item {
 }
 
 impl State {
-    /// Sets the client's charge for this queue; false if that exceeds its limit.
+    /// Counts `bytes` for this queue towards the client's memory limit. Returns false if that would exceed the limit.
     fn charge(&mut self, bytes: usize) -> bool {
         let bytes = bytes.min(QUEUE_BYTES_MAX) / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES;
         self.charge
@@ -110,7 +115,7 @@ impl StreamQueue {
         let total = state.bytes + bytes;
         let was_empty = state.items.is_empty();
         let is_full = total > QUEUE_BYTES_MAX || state.items.len() >= QUEUE_CHANGES_MAX;
-        // An empty queue accepts a change of any size.
+        // An empty queue accepts a change of any size, because a revision cannot be split.
         if (is_full && !was_empty) || !state.charge(total) {
             return false;
         }
@@ -180,12 +185,13 @@ impl StreamQueue {
                 }
                 Item::Change(..) => true,
                 Item::Control(delivery) => {
-                    // Its header must not report a lost revision.
+                    // The header of the response must not report a lost revision.
                     delivery.revision = delivery.revision.min(base.previous());
                     true
                 }
             }
         });
+        // The discarded items will never be taken, so the lagging watchers must not wait for them.
         for (_, due) in &mut state.lagging {
             *due -= discarded.partition_point(|position| *position <= *due) as u64;
         }

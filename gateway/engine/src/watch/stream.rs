@@ -1,4 +1,9 @@
-//! One client stream: its requests, watchers and progress notifications.
+//! One client's watch stream: it creates and cancels watchers, and produces the messages for the client.
+//!
+//! A frontend calls [`WatchStream::next`] in a loop. Each step takes the changes that the dispatcher has queued for
+//! the stream, lets one lagging watcher read a part of the history, and adds the progress notifications that are due.
+//! A progress notification promises that all earlier events were delivered, so it is sent only when the queue is
+//! empty and the watchers that it covers are not lagging.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +28,7 @@ use crate::replica::FLOOR_TIMEOUT;
 /// Long keys count towards the client's watch limit: one extra watch per this many bytes.
 const KEY_BYTES_PER_WATCH: usize = 256;
 
-/// Watchers per stream. Each takes about 300 bytes; etcd's own tests use 3,000.
+/// Maximum number of watchers per stream. Each watcher takes about 300 bytes. etcd's own tests use 3,000.
 const WATCHERS_MAX: usize = 1 << 16;
 
 /// A client's watch stream. Dropping it removes its watchers.
@@ -49,7 +54,7 @@ struct State {
 struct Registration {
     spec: Arc<WatchSpec>,
     handle: WatcherHandle,
-    /// Whether it has received events in this interval.
+    /// Whether the watcher has received events in the current progress interval.
     has_events: bool,
     _charge: Option<Charge>,
 }
@@ -97,7 +102,8 @@ impl WatchStream {
         let mut state = self.state.lock();
         let id = state.assign_id(&spec)?;
         let mut dispatcher = self.watches.dispatcher.lock();
-        // Under the lock, so that a concurrent rollback either lowers the floor or finds the watcher.
+        // The floor is computed under the dispatcher's lock. A concurrent rollback then either lowers the floor, or
+        // finds the new watcher and moves it back.
         let floor = self.watches.replica.epochs.surviving_revision(floor);
         let handle = dispatcher.add(&self.queue, id, Arc::clone(&spec), floor);
         drop(dispatcher);
@@ -170,7 +176,7 @@ impl WatchStream {
             }
             let wake = self.queue.wake.notified();
             match progress_due {
-                // A catch-up step found no matching events.
+                // A step through the history found no matching events, and more history is left.
                 _ if !self.queue.is_drained() => {}
                 Some(due) => _ = tokio::time::timeout_at(due, wake).await,
                 None => wake.await,
@@ -182,7 +188,7 @@ impl WatchStream {
     fn step(&self, out: &mut Vec<Delivery>) -> Option<Instant> {
         let state = &mut *self.state.lock();
         for (id, handle, reason) in self.queue.take_canceled() {
-            // The client may have reused the id.
+            // The client may have canceled this watcher itself, and used its id for a new watcher.
             if state.watchers.get(&id).is_some_and(|w| w.handle == handle) {
                 self.remove(state, id, reason);
             }
