@@ -235,7 +235,9 @@ impl Benchmark<'_> {
                     Goal::AtMostTimes(2.0 / 3.0, "grpc-proxy"),
                 );
             }
-            if let Some(direct) = samples.0.remove("etcd").filter(|_| rate.is_some()) {
+            if let Some(direct) = samples.0.remove("etcd")
+                && rate.is_some()
+            {
                 let difference =
                     |(a, b): (&Sample, &Sample)| a.load.latency_ms.p50 - b.load.latency_ms.p50;
                 let added = samples.0.iter().map(|(name, rounds)| {

@@ -123,10 +123,11 @@ impl PositionSource {
                 (Self::Checkpoint, None) => 0,
                 (Self::Checkpoint, Some(kv)) => {
                     let checkpoint: Value = serde_json::from_slice(&kv.value)?;
-                    checkpoint["home_revision"]
-                        .as_i64()
-                        .filter(|_| checkpoint["phase"] == "following")
-                        .unwrap_or(0)
+                    if checkpoint["phase"] == "following" {
+                        checkpoint["home_revision"].as_i64().unwrap_or(0)
+                    } else {
+                        0
+                    }
                 }
             };
             if revision >= target || started.elapsed() > timeout {
@@ -263,12 +264,12 @@ impl Benchmark<'_> {
             for (mode, name, rtt) in self.variants() {
                 record(name, rtt, self.mirror_catch_up(&standby, mode, rtt).await?);
             }
-            for &rtt in self
-                .options
-                .round_trips
-                .iter()
-                .filter(|_| !self.options.no_peers)
-            {
+            let round_trips = if self.options.no_peers {
+                &[][..]
+            } else {
+                &self.options.round_trips[..]
+            };
+            for &rtt in round_trips {
                 record(
                     NEAR_STANDBY,
                     rtt,

@@ -281,7 +281,7 @@ impl Benchmark<'_> {
                 };
                 for client in &mut clients[..count] {
                     while !str::from_utf8(&client.next_push().await?.json)
-                        .is_ok_and(|it| it.contains(&expected) && it.contains(name))
+                        .is_ok_and(|json| json.contains(&expected) && json.contains(name))
                     {
                     }
                 }

@@ -182,7 +182,11 @@ impl BenchReport {
             };
             lines.push((name.replace(", 1 in flight", ""), None));
             for (system, color) in systems.iter().zip(COLORS) {
-                let ours = row.ours.filter(|_| *system == "meridian");
+                let ours = if *system == "meridian" {
+                    row.ours
+                } else {
+                    None
+                };
                 if let Some(ms) = ours.or(row.peers.get(system).copied()) {
                     lines.push((format!("{}  {system}", number(ms)), Some((ms, color))));
                 }

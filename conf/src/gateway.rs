@@ -177,7 +177,7 @@ impl Gateway {
         let mut all = self.protocols.iter();
         let Some(first) = all.next() else { return };
         for other in all.filter(|other| other.login() != first.login()) {
-            let [first, other] = [first, other].map(|it| &it.port().table);
+            let [first, other] = [first, other].map(|protocol| &protocol.port().table);
             section.report(
                 &format!("{}.user", other.trim_start_matches("gateway.")),
                 format!("differs from {first}.user; set the same user and password_file in both"),
@@ -188,17 +188,21 @@ impl Gateway {
     /// Returns the main port of each protocol.
     pub fn main_ports(&self) -> impl Iterator<Item = &Port> {
         let etcd = self.etcd.iter().map(|etcd| &etcd.port);
-        etcd.chain(self.protocols.iter().map(|it| it.port()))
+        etcd.chain(self.protocols.iter().map(|protocol| protocol.port()))
     }
 
     /// Returns the TCP addresses of the frontends, each with its key.
     pub fn ports(&self) -> Vec<(String, SocketAddr)> {
         let all = self.listeners().into_iter();
-        all.filter_map(|it| Some((it.key, it.address?))).collect()
+        all.filter_map(|listener| Some((listener.key, listener.address?)))
+            .collect()
     }
 
     pub(crate) fn listeners(&self) -> Vec<Listener> {
-        let others = self.protocols.iter().flat_map(|it| it.other_listeners());
+        let others = self
+            .protocols
+            .iter()
+            .flat_map(|protocol| protocol.other_listeners());
         self.main_ports()
             .map(Port::listener)
             .chain(others)

@@ -50,5 +50,9 @@ fn certificate_user(text: &str) -> Option<(String, String)> {
     let is_valid =
         |(region, name)| check_name(region).is_ok() && (name == "*" || check_name(name).is_ok());
     let is_valid = nodes == "*" || nodes.split_once('/').is_some_and(is_valid);
-    (is_valid && !user.is_empty()).then(|| (nodes.to_owned(), user.to_owned()))
+    if is_valid && !user.is_empty() {
+        Some((nodes.to_owned(), user.to_owned()))
+    } else {
+        None
+    }
 }

@@ -268,7 +268,9 @@ pub(crate) fn check_listeners(root: &mut Section<'_>, listeners: Vec<Listener>) 
                 format!("{address} is taken by {other} ({at}); change one of the ports"),
             );
         }
-        if let Some(fix) = restriction.filter(|_| !address.ip().to_canonical().is_loopback()) {
+        if let Some(fix) = restriction
+            && !address.ip().to_canonical().is_loopback()
+        {
             root.report(
                 &key,
                 format!("{address} is reachable from other machines and has no TLS; {fix}"),

@@ -198,6 +198,10 @@ fn rule() -> Parser<MirrorRule> {
 fn lease_hold() -> Parser<Duration> {
     string("whole seconds from \"10s\" to \"7days\"", |text| {
         let hold = humantime::parse_duration(text).ok()?;
-        (hold.subsec_nanos() == 0 && (10..=7 * 86_400).contains(&hold.as_secs())).then_some(hold)
+        if hold.subsec_nanos() == 0 && (10..=7 * 86_400).contains(&hold.as_secs()) {
+            Some(hold)
+        } else {
+            None
+        }
     })
 }

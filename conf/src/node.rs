@@ -75,13 +75,15 @@ pub struct Conf {
 impl Conf {
     /// Returns the settings of the protocols that the node serves besides etcd's.
     pub fn protocols(&self) -> impl Iterator<Item = &dyn ProtocolSettings> {
-        self.gateway.iter().flat_map(|it| it.protocols.iter())
+        self.gateway
+            .iter()
+            .flat_map(|gateway| gateway.protocols.iter())
     }
 
     /// Returns those of one protocol, if the node serves it.
     pub fn protocol<T: ProtocolSettings>(&self) -> Option<&T> {
         self.protocols()
-            .find_map(|it| (it as &dyn Any).downcast_ref())
+            .find_map(|protocol| (protocol as &dyn Any).downcast_ref())
     }
 
     /// Returns `[gateway.acl]`, if the node has that table.
@@ -444,7 +446,11 @@ fn check_combination(root: &mut Section<'_>) {
             "is missing, so this node has no role; add [gateway.etcd] or [mirror]",
         );
     }
-    if root.peek("home").and_then(|it| it.get("peers")).is_some() {
+    if root
+        .peek("home")
+        .and_then(|home| home.get("peers"))
+        .is_some()
+    {
         root.report(
             "home.peers",
             "has no effect outside a site; remove it (a mirror uses [mirror.standby.peers])",

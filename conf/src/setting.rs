@@ -119,9 +119,10 @@ impl Setting {
 
     /// Returns the port if `value` is a listen address of the form `:PORT`.
     pub fn port_only(&self, value: &Value) -> Option<u16> {
-        let text = value
-            .as_str()
-            .filter(|_| self.kind == Kind::Address && !self.is_list)?;
+        if self.kind != Kind::Address || self.is_list {
+            return None;
+        }
+        let text = value.as_str()?;
         text.strip_prefix(':')?.parse().ok()
     }
 

@@ -147,7 +147,11 @@ pub fn list<T: PartialEq + 'static>(entry: Parser<T>) -> Parser<Vec<T>> {
             }
         }
         *raw.value = Value::Array(values);
-        errors.is_empty().then_some(list).ok_or(errors)
+        if errors.is_empty() {
+            Ok(list)
+        } else {
+            Err(errors)
+        }
     };
     Parser {
         expected,

@@ -141,7 +141,10 @@ async fn lists_are_paginated_at_one_revision(ctx: CaseContext) -> Result<()> {
             revision = expect::revision(page.header.as_ref())?;
         }
         sizes.push((page.kvs.len(), page.count, page.more));
-        let Some(last) = page.kvs.last().filter(|_| page.more) else {
+        if !page.more {
+            break;
+        }
+        let Some(last) = page.kvs.last() else {
             break;
         };
         request.key = [&last.key[..], b"\0"].concat().into();

@@ -151,7 +151,7 @@ async fn a_query_is_answered_by_name_while_its_nearest_region_is_frozen() -> Res
         let reply = over_udp(dns, &question(name, RecordType::A, true)?).await?;
         expect::same(
             "time to live",
-            reply.answers.first().map(|one| one.ttl),
+            reply.answers.first().map(|answer| answer.ttl),
             Some(9),
         )?;
     }

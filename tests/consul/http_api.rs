@@ -319,7 +319,7 @@ async fn transactions_up_to_consuls_limit_succeed() -> Result<()> {
         // All writes have the same index.
         let written = results
             .iter()
-            .filter_map(|one| one["KV"]["ModifyIndex"].as_u64());
+            .filter_map(|result| result["KV"]["ModifyIndex"].as_u64());
         let written: std::collections::BTreeSet<u64> = written.filter(|at| *at > before).collect();
         ensure!(written.len() <= 1, "{what}: {written:?}");
     }

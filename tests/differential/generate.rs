@@ -82,7 +82,12 @@ impl Generator {
 
     pub(crate) fn watch(&mut self) -> WatchCreateRequest {
         let (key, range_end) = self.key_range();
-        let filters = (0..2).filter(|_| self.rng.u8(0..4) == 0).collect();
+        let mut filters = Vec::new();
+        for filter in 0..2 {
+            if self.rng.u8(0..4) == 0 {
+                filters.push(filter);
+            }
+        }
         // etcd rejects an empty range, which would leave no events to compare.
         let key = if key.is_empty() {
             Bytes::from_static(b"a")

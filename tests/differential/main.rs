@@ -47,7 +47,7 @@ async fn embedded_home_matches_etcd() -> Result<()> {
     // The embedded home reports this release.
     let found = Release::installed()?
         .iter()
-        .find(|it| it.version.1 == 6)
+        .find(|release| release.version.1 == 6)
         .context("it is not installed");
     let Some(release) = meridian_tests::prerequisite::require("etcd 3.6", found)? else {
         return Ok(());

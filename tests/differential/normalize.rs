@@ -109,7 +109,7 @@ fn normalize_range(
         response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }
     if request.sort_target != 0 {
-        response.kvs.sort_by(|one, other| one.key.cmp(&other.key));
+        response.kvs.sort_by(|kv, other| kv.key.cmp(&other.key));
     }
     response
 }

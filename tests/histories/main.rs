@@ -62,7 +62,9 @@ async fn compactions_are_linearizable_under_faults() -> Result<()> {
     for client in clients {
         history.extend(client.await??);
     }
-    let refused = history.iter().filter(|it| it.outcome == Outcome::Compacted);
+    let refused = history
+        .iter()
+        .filter(|operation| operation.outcome == Outcome::Compacted);
     ensure!(refused.count() > 20, "too few operations met a compaction");
     compactions::check(&history)
 }

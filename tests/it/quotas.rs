@@ -451,7 +451,9 @@ async fn check_every_revision(with_znodes: bool) -> Result<()> {
             .into_iter()
             .filter_map(|event| event.kv)
             .collect();
-        for revision in records.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+        for revision in
+            records.chunk_by(|previous, next| previous.mod_revision == next.mod_revision)
+        {
             if revision[0].key == "end" {
                 ensure!(
                     most[0] == KEYS && most[1] > BYTES / 2,

@@ -177,7 +177,7 @@ async fn standby_that_cannot_sign_does_not_depose_a_stalled_home() -> Result<()>
             let reports = async |pointer: &str, text: &str| {
                 let status = sites.hubs[in_sync].status().await?;
                 let part = status.pointer(pointer).map(Value::to_string);
-                ensure!(part.is_some_and(|it| it.contains(text)), "{status}");
+                ensure!(part.is_some_and(|part| part.contains(text)), "{status}");
                 Ok(())
             };
             poll("the standby reports its certificate", || {

@@ -333,17 +333,17 @@ async fn changes(
 /// The archive reads the end of a long history twice, instead of keeping it.
 #[tokio::test]
 async fn a_long_history_has_every_change_with_the_previous_value() -> Result<()> {
-    let it = Archived::start("7days").await?;
+    let source = Archived::start("7days").await?;
     let mut last = 0;
     for n in 0..24 {
-        last = it
+        last = source
             .client
             .write(if n < 22 { "new" } else { "old" }, vec![n; 1 << 20])
             .await?;
     }
-    it.archived(last).await?;
+    source.archived(last).await?;
     let all = changes(
-        &it.open()?,
+        &source.open()?,
         &KeyRange::all(),
         Revision::new(2),
         Revision::new(last),
@@ -352,7 +352,7 @@ async fn a_long_history_has_every_change_with_the_previous_value() -> Result<()>
     let first = |record: &Record| record.fields().value[0];
     let events = all.iter().flat_map(|(change, _)| &change.events);
     let found: Vec<_> = events
-        .map(|it| (it.previous.as_ref().map(first), first(&it.record)))
+        .map(|event| (event.previous.as_ref().map(first), first(&event.record)))
         .collect();
     let expected = (0..24_u8).map(|n| {
         (
@@ -369,15 +369,15 @@ async fn a_long_history_has_every_change_with_the_previous_value() -> Result<()>
 }
 
 fn fields(records: &[Record]) -> BTreeMap<Vec<u8>, Fields> {
-    let each = records.iter().map(Record::fields).map(|it| {
+    let each = records.iter().map(Record::fields).map(|fields| {
         (
-            it.key.to_vec(),
+            fields.key.to_vec(),
             (
-                it.value.to_vec(),
-                it.create_revision.get(),
-                it.mod_revision.get(),
-                it.version,
-                it.lease.get(),
+                fields.value.to_vec(),
+                fields.create_revision.get(),
+                fields.mod_revision.get(),
+                fields.version,
+                fields.lease.get(),
             ),
         )
     });
@@ -398,13 +398,13 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() -> Result<()> {
     let _permit = permit().await;
     let mut random = fastrand::Rng::with_seed(1);
-    let it = Archived::start("7days").await?;
-    let archive = it.open()?;
-    let ended = it.client.grant(900).await?;
-    let early = write(&it.client, 1_000, &mut random).await?;
+    let source = Archived::start("7days").await?;
+    let archive = source.open()?;
+    let ended = source.client.grant(900).await?;
+    let early = write(&source.client, 1_000, &mut random).await?;
     // Once this lease is archived, the archiver has listed the leases at the revision `early`.
-    it.client.grant(901).await?;
-    let early_leases = leases(&it.client).await?;
+    source.client.grant(901).await?;
+    let early_leases = leases(&source.client).await?;
     let is_archived = async |revision, leases: &BTreeSet<_>, has_users| {
         let (plan, image) = archive.restore(Target::Latest, None, &|_, _| ()).await?;
         let found: BTreeSet<_> = image
@@ -423,8 +423,8 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     })
     .await?;
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-    users::add_reader(&it.client, "reader", &["old", "last"]).await?;
-    let root = users::enable(&it.home).await?;
+    users::add_reader(&source.client, "reader", &["old", "last"]).await?;
+    let root = users::enable(&source.home).await?;
     let last = write(&root, 1_001, &mut random).await?;
     root.revoke(ended).await?;
     root.grant(902).await?;
@@ -434,8 +434,8 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     })
     .await?;
 
-    let url = it.url();
-    let key = it.path("key");
+    let url = source.url();
+    let key = source.path("key");
     for release in Release::tested()? {
         let restored = Restored::start(release, (&url, &key), &[]).await?;
         restored.equals(&root, last).await?;
@@ -462,7 +462,7 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
     ensure!(&restored.leases().await? - &BTreeSet::from([(1_001, 1_001)]) == early_leases);
     ensure!(users::describe(&restored.client).await?.is_empty());
 
-    for file in files(&it.path("archive"))? {
+    for file in files(&source.path("archive"))? {
         ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains("\"writer\""));
     }
     let (code, output) = run_cli(&["restore", "--from", &url, "--dry-run"], &[])?;
@@ -477,25 +477,29 @@ async fn every_etcd_release_starts_with_the_keys_leases_and_users_of_a_time() ->
 async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
     let _permit = permit().await;
     let mut random = fastrand::Rng::with_seed(2);
-    let (mut it, mut other) = tokio::try_join!(Archived::start("7days"), Archived::start("7days"))?;
-    let mut expected = BTreeMap::from([(2, contents(&it.client, 2).await?)]);
+    let (mut source, mut other) =
+        tokio::try_join!(Archived::start("7days"), Archived::start("7days"))?;
+    let mut expected = BTreeMap::from([(2, contents(&source.client, 2).await?)]);
     for id in 1_000..1_002 {
-        let last = write(&it.client, id, &mut random).await?;
+        let last = write(&source.client, id, &mut random).await?;
         other
             .archived(write(&other.client, id, &mut random).await?)
             .await?;
-        it.archived(last).await?;
+        source.archived(last).await?;
         for revision in [last - 7, last] {
-            expected.insert(revision, contents(&it.client, revision).await?);
+            expected.insert(revision, contents(&source.client, revision).await?);
         }
     }
-    it.gateway.process().kill();
+    source.gateway.process().kill();
     other.gateway.process().kill();
-    let all = files(&it.path("archive"))?;
+    let all = files(&source.path("archive"))?;
     let foreign = files(&other.path("archive"))?;
     let mut failures = 0;
     for (index, file) in all.iter().enumerate() {
-        let name = file.strip_prefix(it.path("archive"))?.display().to_string();
+        let name = file
+            .strip_prefix(source.path("archive"))?
+            .display()
+            .to_string();
         let good = fs::read(file)?;
         let flipped = |at: usize| Some([&good[..at], &[!good[at]], &good[at + 1..]].concat());
         let damaged = [
@@ -511,7 +515,7 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
             // Nothing shows that a newest object has existed.
             let is_evident = bytes.is_some() || index + 1 < all.len();
             bytes.map_or_else(|| fs::remove_file(file), |bytes| fs::write(file, bytes))?;
-            let archive = it.open()?;
+            let archive = source.open()?;
             for (revision, keys) in &expected {
                 match archive
                     .restore(Target::Revision(*revision), None, &|_, _| ())
@@ -538,7 +542,7 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
 
     // With its data, no part of the other archive's log passes for this one's.
     let copy = |file: &PathBuf| {
-        let target = it
+        let target = source
             .path("archive")
             .join(file.strip_prefix(other.path("archive"))?);
         let old = fs::read(&target).ok();
@@ -552,7 +556,7 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
     let mut refusals = 0;
     for file in log {
         let (target, old) = copy(file)?;
-        let archive = it.open()?;
+        let archive = source.open()?;
         let restored = archive.restore(Target::Revision(2), None, &|_, _| ()).await;
         refusals += usize::from(
             restored.is_err_and(|error| error.to_string().contains("its own archive.url")),
@@ -567,28 +571,29 @@ async fn a_damaged_object_is_named_and_never_gives_wrong_keys() -> Result<()> {
 async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result<()> {
     let _permit = permit().await;
     let mut random = fastrand::Rng::with_seed(3);
-    let mut it = Archived::start("10s").await?;
+    let mut source = Archived::start("10s").await?;
     let now = || anyhow::Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
     let mut id = 1_000;
-    let archive = it.open()?;
+    let archive = source.open()?;
     let is_merged = |file: &PathBuf| {
         let name = file
             .file_name()
             .and_then(|name| name.to_str()?.split_once('-'));
         name.is_some_and(|(first, last)| first.len() == last.len() && first != last)
     };
-    it.client
+    source
+        .client
         .lease_grant(LeaseGrantRequest { id, ttl: id })
         .await?;
     let (last, window) = loop {
         id += 1;
-        let last = write(&it.client, id, &mut random).await?;
-        let status = it.archived(last).await?;
+        let last = write(&source.client, id, &mut random).await?;
+        let status = source.archived(last).await?;
         ensure!(
             status.windows.len() == 1 && status.problems.is_empty() && id < 1_200,
             "{status:?}"
         );
-        if status.windows[0].first > 2 && files(&it.path("archive"))?.iter().any(is_merged) {
+        if status.windows[0].first > 2 && files(&source.path("archive"))?.iter().any(is_merged) {
             ensure!(
                 status
                     .last_test
@@ -597,7 +602,7 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
             break (last, status.windows[0]);
         }
     };
-    it.gateway.process().kill();
+    source.gateway.process().kill();
     ensure!(
         window.from_ms + 10_000 <= now()?,
         "the retention has cut into the window"
@@ -635,24 +640,23 @@ async fn merging_and_retention_keep_the_window_and_a_gap_is_reported() -> Result
             }
             for event in change.events {
                 ensure!(state.remove(event.record.key()) == event.previous);
-                state.extend(
-                    (!event.record.is_tombstone())
-                        .then(|| (event.record.key().to_vec(), event.record)),
-                );
+                if !event.record.is_tombstone() {
+                    state.insert(event.record.key().to_vec(), event.record);
+                }
             }
         }
         after = until;
-        let mut expected = contents(&it.client, after.get()).await?;
+        let mut expected = contents(&source.client, after.get()).await?;
         expected.retain(|key, _| range.contains(key));
         ensure!(fields(&state.values().cloned().collect::<Vec<_>>()) == expected);
         ensure!(fields(&keys_at(&archive, &range, after).await?) == expected);
     }
 
-    it.gateway.restart()?;
-    let before = it.cause_gap().await?;
-    let problems = it.archived(before + 3).await?.problems;
+    source.gateway.restart()?;
+    let before = source.cause_gap().await?;
+    let problems = source.archived(before + 3).await?.problems;
     // The older window must not expire before it is read.
-    it.gateway.process().kill();
+    source.gateway.process().kill();
     ensure!(
         meridian_problems::Problem::join(&problems).contains(&format!(
             "revisions {} to {}",

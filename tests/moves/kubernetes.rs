@@ -309,8 +309,11 @@ impl ControlPlane {
                 let uri = entry["requestURI"].as_str()?;
                 let is_list = entry["verb"] == "list"
                     && (uri.contains("resourceVersion=") || uri.contains("limit=500"));
-                (is_list || uri.contains("sendInitialEvents=true"))
-                    .then(|| format!("{} {uri}", entry["userAgent"]))
+                if is_list || uri.contains("sendInitialEvents=true") {
+                    Some(format!("{} {uri}", entry["userAgent"]))
+                } else {
+                    None
+                }
             });
             Ok(lists.collect())
         };

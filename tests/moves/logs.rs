@@ -43,7 +43,11 @@ async fn is_quiet(plan: Plan) -> Result<()> {
             last_change = (length, std::time::Instant::now());
         }
         let is_quiet = last_change.1.elapsed().as_secs() >= 3;
-        std::future::ready(is_quiet.then_some(()).ok_or_else(|| sites.log_tails()))
+        std::future::ready(if is_quiet {
+            Ok(())
+        } else {
+            Err(sites.log_tails())
+        })
     })
     .await?;
     let logs = logs();

@@ -83,7 +83,9 @@ async fn wait_for_members(machine: &Machine, count: usize) -> Result<()> {
         let list = MemberListRequest::default();
         let members = machine.site_etcd()?.member_list(list).await?.members;
         let listed = machine.listed_machines().await?;
-        let site = listed.iter().filter(|one| one["region"] == *machine.region);
+        let site = listed
+            .iter()
+            .filter(|entry| entry["region"] == *machine.region);
         ensure!(
             members.len() == count && site.count() == count,
             "{members:?}"
@@ -129,12 +131,15 @@ async fn machine_with_an_empty_disk_joins_again_and_restarts_no_other_member() -
         let revision = sites.machine(GATEWAY).write("kept", "1").await?;
         for id in [HOME[0], STANDBY, WITNESS, GATEWAY] {
             let others = |sites: &Installation| {
-                let machines = sites.machines().into_iter().filter(|one| one.id != id);
+                let machines = sites
+                    .machines()
+                    .into_iter()
+                    .filter(|machine| machine.id != id);
                 // A seat at the arbiter may move meanwhile.
                 let is_start =
                     |line: &&str| line.contains("etcd started") && !line.contains("arbiter");
                 machines
-                    .map(|one| one.log().lines().filter(is_start).count())
+                    .map(|machine| machine.log().lines().filter(is_start).count())
                     .collect::<Vec<_>>()
             };
             let before = others(sites);

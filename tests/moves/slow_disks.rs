@@ -69,11 +69,13 @@ async fn make_leader(
 ) -> Result<()> {
     poll("the machine has the leader", || async {
         let (target_id, leader) = member_and_leader(connect(machine)?).await?;
-        for other in sites.machines().into_iter().filter(|_| leader != target_id) {
-            // Only the leader accepts this.
-            if let Ok(member) = connect(other) {
-                let request = member.move_leader(MoveLeaderRequest { target_id });
-                let _ = tokio::time::timeout(Duration::from_secs(1), request).await;
+        if leader != target_id {
+            for other in sites.machines().into_iter() {
+                // Only the leader accepts this.
+                if let Ok(member) = connect(other) {
+                    let request = member.move_leader(MoveLeaderRequest { target_id });
+                    let _ = tokio::time::timeout(Duration::from_secs(1), request).await;
+                }
             }
         }
         ensure!(leader == target_id, "the leader is {leader:x}");

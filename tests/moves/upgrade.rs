@@ -53,7 +53,7 @@ fn previous_etcd() -> Result<&'static Release> {
     let minor = Release::newest()?.version.1 - 1;
     let found = Release::installed()?
         .iter()
-        .find(|it| it.version.1 == minor);
+        .find(|release| release.version.1 == minor);
     found.with_context(|| format!("etcd 3.{minor} is not installed"))
 }
 

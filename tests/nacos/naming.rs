@@ -65,7 +65,7 @@ async fn instance_stays_when_its_later_connection_ends_first() -> Result<()> {
             let records = stored("service/eu/instances-").await?.kvs;
             let found = records
                 .iter()
-                .find(|it| String::from_utf8_lossy(&it.value).contains(fields));
+                .find(|record| String::from_utf8_lossy(&record.value).contains(fields));
             Ok(found.context("no such record")?.create_revision)
         })
         .await

@@ -93,7 +93,7 @@ async fn naming_works_in_a_cut_with_a_first_login_and_lost_gateways() -> Result<
             .pushes_until(&[1])
             .await?
             .iter()
-            .filter(|it| healthy_ports(it) != [1, 2])
+            .filter(|push| healthy_ports(push) != [1, 2])
             .count(),
         1,
     )?;
@@ -188,7 +188,7 @@ async fn isolated_gateway_sends_its_clients_away_and_prefers_the_instances_that_
         for machine in installation
             .machines()
             .into_iter()
-            .filter(|it| !std::ptr::eq(*it, own))
+            .filter(|machine| !std::ptr::eq(*machine, own))
         {
             own.wan().cut(machine.wan(), is_cut);
         }
@@ -255,7 +255,10 @@ async fn spring_calls_continue_through_a_cut_a_lost_gateway_and_a_failover() -> 
     let dir = installation.dir().to_owned();
     let start = async |name: &str, region: &str, gateways: &[Nacos]| {
         let [address] = ports::free()?;
-        let servers: Vec<_> = gateways.iter().map(|it| it.http.to_string()).collect();
+        let servers: Vec<_> = gateways
+            .iter()
+            .map(|gateway| gateway.http.to_string())
+            .collect();
         let mut command = java();
         command.current_dir(&dir).arg("-jar").arg(&jar);
         command.args([

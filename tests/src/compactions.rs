@@ -136,9 +136,11 @@ async fn perform(
 
 /// Fails if no order of the operations explains their outcomes. Nobody else may have compacted.
 pub fn check(history: &[Operation]) -> Result<()> {
-    let compactions = history.iter().filter(|it| it.action == Action::Compact);
+    let compactions = history
+        .iter()
+        .filter(|operation| operation.action == Action::Compact);
     let possible: Vec<_> = compactions
-        .filter(|it| it.outcome != Outcome::Compacted)
+        .filter(|operation| operation.outcome != Outcome::Compacted)
         .collect();
     for (index, operation) in history.iter().enumerate() {
         match operation.outcome {
@@ -151,7 +153,7 @@ pub fn check(history: &[Operation]) -> Result<()> {
                 let forbids = |earlier: &&Operation| {
                     earlier.proves() >= operation.fails_from() && earlier.precedes(operation)
                 };
-                let repeated = history[..index].iter().find(|it| is_repeated(it));
+                let repeated = history[..index].iter().find(|earlier| is_repeated(earlier));
                 if let Some(earlier) = repeated.or(history.iter().find(forbids)) {
                     bail!("{operation:?} has succeeded after {earlier:?}");
                 }

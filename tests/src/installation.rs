@@ -372,7 +372,7 @@ impl Installation {
         let earlier = self
             .machines()
             .iter()
-            .filter(|one| one.region == region)
+            .filter(|machine| machine.region == region)
             .count();
         let name = name.map_or_else(|| format!("{region}-{}", earlier + 1), str::to_owned);
         let host = self
@@ -391,12 +391,17 @@ impl Installation {
         };
         let admin = SocketAddr::from((address, ADMIN_PORT));
         let is_private = self.plan.has_balancers;
-        let address = host
-            .filter(|_| is_private)
-            .map_or(address, network::private_address);
+        let address = match host {
+            Some(host) if is_private => network::private_address(host),
+            Some(_) | None => address,
+        };
         let id = format!("{region}/{name}");
         let dir = self.dir().join(&name);
-        let site = self.site_index(region).filter(|_| role == Role::Site);
+        let site = if role == Role::Site {
+            self.site_index(region)
+        } else {
+            None
+        };
         let cluster = site.and_then(|site| self.clusters.get(site));
         let endpoints = match site.and_then(|site| self.plan.endpoints.get(site)) {
             Some(members) => Some(
@@ -448,7 +453,9 @@ impl Installation {
         if is_private {
             machine.set(&format!("admin.listen = '{admin}'"))?;
         }
-        if let Some(cluster) = cluster.filter(|_| self.plan.peer_ports) {
+        if let Some(cluster) = cluster
+            && self.plan.peer_ports
+        {
             let peers: Vec<_> = (0..cluster.size()).map(|n| cluster.peer_url(n)).collect();
             machine.set(&format!("home.peers.endpoints = {peers:?}"))?;
         }

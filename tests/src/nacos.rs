@@ -146,8 +146,8 @@ pub fn healthy_ports(fields: &Value) -> Vec<u64> {
         .into_iter()
         .flatten();
     let mut ports: Vec<_> = hosts
-        .filter(|it| it["healthy"] == true)
-        .filter_map(|it| it["port"].as_u64())
+        .filter(|host| host["healthy"] == true)
+        .filter_map(|host| host["port"].as_u64())
         .collect();
     ports.sort_unstable();
     ports

@@ -36,7 +36,8 @@ impl Slowdown {
     pub async fn of_log(machine: &Machine) -> Result<Self> {
         let threads = fs::read_dir(format!("/proc/{}/task", machine.process.id()?))?;
         let is_log = |thread: &fs::DirEntry| {
-            fs::read_to_string(thread.path().join("comm")).is_ok_and(|it| it.trim() == LOG_THREAD)
+            fs::read_to_string(thread.path().join("comm"))
+                .is_ok_and(|name| name.trim() == LOG_THREAD)
         };
         let thread = threads.flatten().find(is_log).context("no log thread")?;
         let id = thread.file_name().to_string_lossy().parse()?;

@@ -78,7 +78,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         .replace("@VERSION@", VERSION)
         .replace(
             "@DOWNLOADS@",
-            &repository.map(|it| it.downloads()).unwrap_or_default(),
+            &repository
+                .map(|repository| repository.downloads())
+                .unwrap_or_default(),
         )
         .replace("@CHECKSUMS@", &checksums(&release)?);
     fs::write(release.out.join("install.sh"), script)?;

@@ -277,7 +277,9 @@ pub(crate) fn check(workspace: &Workspace, tests: Tests) -> Result<()> {
     if !has_etcd(&workspace.tools(), ETCD_VERSION) || !has_current_porcupine(workspace) {
         check_go()?;
     }
-    if let Some(advice) = advice(tests).filter(|_| debian::check_can_install().is_err()) {
+    if let Some(advice) = advice(tests)
+        && debian::check_can_install().is_err()
+    {
         let names = missing_system_tools(tests).map(|tool| tool.name);
         let names = names.collect::<Vec<_>>().join(", ");
         ensure!(!is_ci(), "this machine lacks {names}. {advice}");
@@ -383,7 +385,10 @@ fn has_current_porcupine(workspace: &Workspace) -> bool {
 fn is_built_from(workspace: &Workspace, tool: &str, sources: &[&str]) -> bool {
     fn modified(path: PathBuf) -> Option<SystemTime> {
         match fs::read_dir(&path) {
-            Ok(entries) => entries.flatten().filter_map(|it| modified(it.path())).max(),
+            Ok(entries) => entries
+                .flatten()
+                .filter_map(|entry| modified(entry.path()))
+                .max(),
             Err(_) => path.metadata().and_then(|file| file.modified()).ok(),
         }
     }

@@ -49,6 +49,22 @@ const TEST_FEATURES: &[&str] = &["feature = \"simulation\"", "feature = \"testin
 
 const VAGUE_NAMES: &[&str] = &["util", "common", "helper", "misc", "manager"];
 
+/// Closures that make the reader guess, with what to write instead. Each is split in two so that this file passes.
+const UNCLEAR_CLOSURES: &[(&str, &str)] = &[
+    (
+        concat!(".filter(", "|_|"),
+        "this filter ignores its argument: write the condition with `if`",
+    ),
+    (
+        concat!("|it", "|"),
+        "name the closure's argument for what it is",
+    ),
+    (
+        concat!("|one", "|"),
+        "name the closure's argument for what it is",
+    ),
+];
+
 /// Split in two so that this file passes its own check.
 const UNFINISHED_MARKERS: &[&str] = &[concat!("TO", "DO"), concat!("FIX", "ME")];
 
@@ -96,7 +112,9 @@ fn read_files(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
             let entry = entry?;
             let path = entry.path();
             if entry.file_type()?.is_dir() {
-                directories.extend(has_sources(&path).then_some(path));
+                if has_sources(&path) {
+                    directories.push(path);
+                }
             } else if is_source(&path) {
                 let name = path.strip_prefix(root)?.display().to_string();
                 let text =
@@ -174,6 +192,11 @@ fn check_source(path: &str, text: &str) -> Vec<String> {
         if is_portable && LINUX_ONLY.iter().any(|text| code.contains(text)) {
             report(number, "move what depends on Linux to meridian_runtime::os");
         }
+        for (closure, advice) in UNCLEAR_CLOSURES {
+            if code.contains(closure) {
+                report(number, advice);
+            }
+        }
         for feature in TEST_FEATURES {
             let condition = format!("all({feature}, debug_assertions)");
             if code.contains(feature) && !code.contains(&condition) {
@@ -215,6 +238,16 @@ mod tests {
             ("a/src/b/mod.rs", "//! A.", "to a/src/b.rs"),
             ("a/src/utils/b.rs", "//! A.", "`utils` is vague"),
             ("a/src/b.rs", &unfinished, ":2: name an owner"),
+            (
+                "a/src/b.rs",
+                concat!("//! A.\na.filter(|", "_| b)"),
+                ":2: this filter",
+            ),
+            (
+                "a/src/b.rs",
+                concat!("//! A.\na.map(|i", "t| b)"),
+                ":2: name the closure",
+            ),
             ("crates/revlog/a.rs", "//! A.\nuse tokio::a;", ":2: `tokio`"),
             (
                 "installation/src/duties/a/plan.rs",
@@ -230,7 +263,7 @@ mod tests {
         ] {
             let problems = check_source(path, text);
             assert!(
-                matches!(&problems[..], [one] if one.contains(expected)),
+                matches!(&problems[..], [problem] if problem.contains(expected)),
                 "{problems:?}"
             );
         }

@@ -283,8 +283,15 @@ impl AdminClient {
 
     /// Returns the configuration file of the selected node. `None` with `--admin`, and if this user cannot read the default one.
     pub fn config(&self) -> Option<PathBuf> {
-        let file = self.admin.is_none().then(|| self.dir.config())?;
-        (self.dir.dir.is_some() || std::fs::File::open(&file).is_ok()).then_some(file)
+        if self.admin.is_some() {
+            return None;
+        }
+        let file = self.dir.config();
+        if self.dir.dir.is_some() || std::fs::File::open(&file).is_ok() {
+            Some(file)
+        } else {
+            None
+        }
     }
 
     /// Unless `--admin` was given, selects the node on this machine that has this configuration.

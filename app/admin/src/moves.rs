@@ -291,7 +291,7 @@ pub fn serve(
             let to = args.to;
             if to != *here {
                 return Err(format!(
-                    "this hub is in {here}. Run the command on a machine of {to}"
+                    "this machine is in {here}. Run the command on a machine of {to}"
                 ));
             }
             let accept_loss = args.accept_loss;
@@ -334,7 +334,7 @@ pub fn serve_saved(
         });
         return Some(lines);
     }
-    (query == Query::Acknowledge).then(|| {
+    if query == Query::Acknowledge {
         tasks.spawn("acknowledge", async move {
             let line = match acknowledge() {
                 Ok(acknowledged) => Line::Acknowledged { acknowledged },
@@ -346,8 +346,10 @@ pub fn serve_saved(
             };
             let _ = output.send(line.to_json()).await;
         });
-        lines
-    })
+        Some(lines)
+    } else {
+        None
+    }
 }
 
 /// Lists the `tails`, and the one in the cluster of `site`.

@@ -113,7 +113,7 @@ impl Observation {
     /// Adds documents that were requested `during` these Unix milliseconds. A node's first valid one counts.
     pub fn add(&mut self, mut documents: Vec<NodeDocument>, during: RangeInclusive<i64>) {
         // Hubs first, so that a gateway with the same name cannot replace one.
-        documents.sort_by_key(|one| !one.is_hub);
+        documents.sort_by_key(|document| !document.is_hub);
         for NodeDocument {
             node,
             is_hub,
@@ -156,7 +156,7 @@ impl Observation {
     /// Sets the machines of the installation, and drops the missing nodes that were removed from it.
     pub fn set_machines(&mut self, machines: Vec<ListedMachine>) {
         self.nodes.retain(|node| {
-            node.missing.is_none() || machines.iter().any(|one| one.name == node.name)
+            node.missing.is_none() || machines.iter().any(|machine| machine.name == node.name)
         });
         self.machines = machines;
     }
@@ -185,7 +185,10 @@ impl Observation {
             .iter()
             .filter(|node| node.missing.is_some())
             .map(|node| {
-                let listed = self.machines.iter().find(|one| one.name == node.name);
+                let listed = self
+                    .machines
+                    .iter()
+                    .find(|machine| machine.name == node.name);
                 listed.cloned().unwrap_or_else(|| ListedMachine {
                     name: node.name.clone(),
                     region: node.region.clone(),
@@ -199,12 +202,12 @@ impl Observation {
             });
         let unobserved = self
             .unobserved()
-            .filter(|(one, runs)| one.has_started && *runs == Some(false));
+            .filter(|(machine, runs)| machine.has_started && *runs == Some(false));
         let mut all: Vec<_> = missing
-            .chain(unobserved.map(|(one, _)| one.clone()))
+            .chain(unobserved.map(|(machine, _)| machine.clone()))
             .collect();
         // Gateways are queried through the home's hub, so nothing is known about them without it.
-        all.retain(|one| one.role != MachineRole::Gateway || self.incomplete.is_none());
+        all.retain(|machine| machine.role != MachineRole::Gateway || self.incomplete.is_none());
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all
     }
@@ -235,14 +238,16 @@ impl Observation {
         let mut seats = self
             .machines
             .iter()
-            .filter(|one| one.in_arbiter && one.role == MachineRole::Site);
-        let lacks_hub =
-            seats.any(|one| self.node(&one.name).is_none_or(|hub| hub.missing.is_some()));
+            .filter(|machine| machine.in_arbiter && machine.role == MachineRole::Site);
+        let lacks_hub = seats.any(|machine| {
+            self.node(&machine.name)
+                .is_none_or(|hub| hub.missing.is_some())
+        });
         let mut reports = sites
             .filter(|site| site.election.is_exclusive)
             .map(|site| &site.failover);
-        reports.clone().all(|it| !it.arbiter_reachable)
-            || (!lacks_hub && reports.any(|it| it.arbiter_lacks_member))
+        reports.clone().all(|report| !report.arbiter_reachable)
+            || (!lacks_hub && reports.any(|report| report.arbiter_lacks_member))
     }
 
     /// Finds a node by its `region/name`.
@@ -257,11 +262,15 @@ impl Observation {
     pub(crate) fn machine_at(&self, region: &str, url: &str) -> Option<&ListedMachine> {
         let url: http::Uri = url.parse().ok()?;
         let host = url.host()?.trim_matches(['[', ']']);
-        let mut all = self.machines.iter().filter(|one| {
-            one.role == MachineRole::Site && one.region == region && one.host == host
+        let mut all = self.machines.iter().filter(|machine| {
+            machine.role == MachineRole::Site && machine.region == region && machine.host == host
         });
-        // Nodes can share a host.
-        all.next().filter(|_| all.next().is_none())
+        // Nodes can share a host, and then the URL does not identify a machine.
+        let first = all.next()?;
+        if all.next().is_some() {
+            return None;
+        }
+        Some(first)
     }
 
     /// The nodes that responded to the last query.
@@ -289,12 +298,20 @@ impl Observation {
 impl ObservedNode {
     /// The node's site, if it is a hub.
     pub fn site(&self) -> Option<&SiteStatus> {
-        self.status.site.as_ref().filter(|_| self.has_hub_right)
+        if self.has_hub_right {
+            self.status.site.as_ref()
+        } else {
+            None
+        }
     }
 
     /// The node's site, if it is the elected hub.
     pub(crate) fn elected_site(&self) -> Option<&SiteStatus> {
-        self.site().filter(|_| self.status.is_elected())
+        if self.status.is_elected() {
+            self.site()
+        } else {
+            None
+        }
     }
 }
 

@@ -354,7 +354,7 @@ async fn respond(
         tracing::info!(action = %request.uri, operator = name, local = is_local, "operator action requested");
         request.extensions.insert(operator.clone());
     }
-    let socket = state.socket.clone().filter(|_| is_local);
+    let socket = if is_local { state.socket.clone() } else { None };
     request.extensions.insert(Session {
         operator: operator.is_some(),
         allows_developers: state.access.allows_developers,

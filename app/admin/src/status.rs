@@ -332,9 +332,10 @@ impl NodeStatus {
         let Takeover {
             obstacle, stopped, ..
         } = self.takeover.as_ref()?;
-        obstacle
-            .as_deref()
-            .or(stopped.as_deref().filter(|_| self.engine.home_has_leader))
+        if obstacle.is_none() && self.engine.home_has_leader {
+            return stopped.as_deref();
+        }
+        obstacle.as_deref()
     }
 
     /// The age of the oldest write that the node's standby lacks. While the mirror does not follow the home, it is

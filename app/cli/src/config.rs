@@ -261,7 +261,7 @@ async fn submit(dir: &Directory, edit: &Edit, is_dry_run: bool) -> Result<Summar
         },
         decided => decided?,
     };
-    reply.summary.context("the hub sent no settings")
+    reply.summary.context("the site sent no settings")
 }
 
 fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
@@ -296,7 +296,7 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
         let was_applied = summary
             .machines
             .iter()
-            .all(|one| one.progress == RolloutProgress::Applied);
+            .all(|machine| machine.progress == RolloutProgress::Applied);
         let former_home = summary.home.clone();
         if !options.dry_run && !summary.machines.is_empty() {
             wait_for_rollout(&dir, &mut summary).await?;
@@ -304,13 +304,13 @@ fn change(parsed: Result<Edit>, options: &ChangeOptions) -> Result<Exit> {
         let applied = summary
             .machines
             .iter()
-            .filter(|one| one.progress == RolloutProgress::Applied)
+            .filter(|machine| machine.progress == RolloutProgress::Applied)
             .count();
         let outcome = match summary.machines.len() {
             all if summary.changes.is_empty() && !was_applied => format!("Nothing to change. The stored settings are applied on {applied} of {all} machines."),
             _ if summary.changes.is_empty() => "Nothing to change.".to_owned(),
             _ if options.dry_run => "The checks have passed. Nothing was changed. Most settings restart the nodes, one at a time.".to_owned(),
-            0 => "No hub responds, so the change is stored on this machine. It applies when this node starts.".to_owned(),
+            0 => "No site responds, so the change is stored on this machine. It applies when this node starts.".to_owned(),
             all => format!("Applied on {applied} of {all} machines."),
         };
         report(&outcome, &summary);
@@ -339,14 +339,15 @@ async fn wait_for_rollout(dir: &Directory, summary: &mut Summary) -> Result<()> 
             summary
                 .machines
                 .iter()
-                .filter(|one| {
-                    !(one.is_restricted && matches!(one.progress, RolloutProgress::Failed(_)))
+                .filter(|machine| {
+                    !(machine.is_restricted
+                        && matches!(machine.progress, RolloutProgress::Failed(_)))
                 })
-                .filter(move |one| wanted(&one.progress))
+                .filter(move |machine| wanted(&machine.progress))
         };
         let list = |wanted| {
             with(wanted)
-                .map(|one| format!("\n  {}: {}", one.id, describe(&one.progress)))
+                .map(|machine| format!("\n  {}: {}", machine.id, describe(&machine.progress)))
                 .collect::<String>()
         };
         let failed = list(|progress| matches!(progress, RolloutProgress::Failed(_)));
@@ -482,7 +483,7 @@ fn show_archive_key(dir: &Directory, summary: &Summary) {
         .any(|change| change.name == "archive.url" && change.new.is_some());
     if has_new_archive && !summary.values.contains_key("archive.key_file") {
         show_note(&format!(
-            "The hubs create {}. Keep a copy of it elsewhere: the archive cannot be restored without it.",
+            "The sites create {}. Keep a copy of it elsewhere: the archive cannot be restored without it.",
             dir.path(Directory::ARCHIVE_KEY).display()
         ));
     }
@@ -511,7 +512,7 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
         });
         summary
             .machines
-            .retain(|one| split_name(&one.id).0 == Some(wanted));
+            .retain(|machine| split_name(&machine.id).0 == Some(wanted));
         ensure!(
             !has_hub || !summary.machines.is_empty(),
             "--region {wanted} has no machine. `{}` lists them",
@@ -566,16 +567,16 @@ fn show(target: &Target, lists_defaults: bool) -> Result<Exit> {
     let behind: Vec<_> = summary
         .machines
         .iter()
-        .filter(|one| one.progress != RolloutProgress::Applied)
+        .filter(|machine| machine.progress != RolloutProgress::Applied)
         .collect();
     lines.push(match summary.machines.len() {
-        0 => "\nNo hub responds. This is the copy on this machine.".to_owned(),
+        0 => "\nNo site responds. This is the copy on this machine.".to_owned(),
         all => format!("\nApplied on {} of {all} machines.", all - behind.len()),
     });
     lines.extend(
         behind
             .iter()
-            .map(|one| format!("  {} {}", one.id, describe(&one.progress))),
+            .map(|machine| format!("  {} {}", machine.id, describe(&machine.progress))),
     );
     report(lines.join("\n").trim_start(), &summary);
     Ok(Exit::Success)

@@ -173,8 +173,10 @@ fn welcome(
     demo: &Demo,
     is_found: bool,
 ) -> String {
-    let others =
-        || examples().flat_map(|(table, it)| it.ports.iter().map(|port| (table.name(), port)));
+    let others = || {
+        examples()
+            .flat_map(|(table, example)| example.ports.iter().map(|port| (table.name(), port)))
+    };
     let rows = regions.iter().map(|region| {
         let mut addresses = vec![region.port("etcd", "listen"), region.admin];
         addresses.extend(others().map(|(protocol, port)| region.port(protocol, port.key)));
@@ -195,11 +197,13 @@ fn welcome(
     };
     let hub = demo.sites[0].admin_address;
     let [us, eu, _] = regions.map(|region| region.port("etcd", "listen"));
-    let commands = examples().filter_map(|(table, it)| {
-        let address = regions[1].port(table.name(), it.ports[0].key).to_string();
+    let commands = examples().filter_map(|(table, example)| {
+        let address = regions[1]
+            .port(table.name(), example.ports[0].key)
+            .to_string();
         Some(format!(
             "\n  {}",
-            it.command?.replace("{address}", &address)
+            example.command?.replace("{address}", &address)
         ))
     });
     let commands: String = commands.collect();

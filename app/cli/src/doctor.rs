@@ -75,8 +75,8 @@ pub(crate) async fn run(options: &Options, tasks: &TaskGroup) -> Result<Exit> {
     findings.sort();
     findings.dedup();
     let [errors, warnings] = [Level::Critical, Level::Warning].map(|level| count(&findings, level));
-    let listed: Vec<_> = findings.iter().map(|one| {
-        json!({"check": one.check, "code": one.code, "level": label(one.level), "node": one.nodes.first(), "message": one.text, "consequences": one.consequences, "fix": advice(one)})
+    let listed: Vec<_> = findings.iter().map(|finding| {
+        json!({"check": finding.check, "code": finding.code, "level": label(finding.level), "node": finding.nodes.first(), "message": finding.text, "consequences": finding.consequences, "fix": advice(finding)})
     }).collect();
     report(
         &format!(
@@ -164,7 +164,7 @@ async fn check_local(spec: &NodeSpec, admin: &AdminClient, tasks: &TaskGroup) ->
 fn essential_machines(spec: &NodeSpec) -> Option<Vec<ListedMachine>> {
     let dir = Directory::new(spec.conf.node.installation.as_ref()?).ok()?;
     let mut machines = meridian_node::listed_machines(&dir.record().ok()?.0);
-    machines.retain(|one| one.role != MachineRole::Gateway);
+    machines.retain(|machine| machine.role != MachineRole::Gateway);
     Some(machines)
 }
 

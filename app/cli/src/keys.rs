@@ -344,8 +344,11 @@ fn command_line(
     point: &str,
 ) -> String {
     let flags = [
-        (request.prefix && !(request.key.is_empty() && point.starts_with("--revision")))
-            .then(|| format!("--prefix={}", quote(&request.key))),
+        if request.prefix && !(request.key.is_empty() && point.starts_with("--revision")) {
+            Some(format!("--prefix={}", quote(&request.key)))
+        } else {
+            None
+        },
         Some(point.to_owned()),
         target.protocol.chosen().map(|name| format!("--{name}")),
         target

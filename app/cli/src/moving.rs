@@ -134,7 +134,7 @@ pub(crate) async fn request_with_json(
         Some(line) if line.is_failure() => bail!("{line}"),
         Some(line) if line.is_last() => Ok(Exit::Success),
         _ => bail!(
-            "the hub's response ended early. A move may be active: check `{}`",
+            "the site's response ended early. A move may be active: check `{}`",
             Advice::Status
         ),
     }

@@ -26,13 +26,13 @@ pub(crate) trait Parent {
 pub(crate) struct Import;
 
 impl Parent for Import {
-    const OF: fn(&dyn Protocol) -> Option<Command> = |it| it.import();
+    const OF: fn(&dyn Protocol) -> Option<Command> = |protocol| protocol.import();
 }
 
 pub(crate) struct Generate;
 
 impl Parent for Generate {
-    const OF: fn(&dyn Protocol) -> Option<Command> = |it| it.generate();
+    const OF: fn(&dyn Protocol) -> Option<Command> = |protocol| protocol.generate();
 }
 
 /// The subcommand of `P` that the user has chosen.
@@ -66,7 +66,7 @@ impl<P: Parent> FromArgMatches for Supplied<P> {
 
 impl<P: Parent> Subcommand for Supplied<P> {
     fn augment_subcommands(parent: clap::Command) -> clap::Command {
-        parent.subcommands(P::subcommands().map(|it| it.definition))
+        parent.subcommands(P::subcommands().map(|command| command.definition))
     }
 
     fn augment_subcommands_for_update(parent: clap::Command) -> clap::Command {
@@ -74,7 +74,7 @@ impl<P: Parent> Subcommand for Supplied<P> {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        P::subcommands().any(|it| it.definition.get_name() == name)
+        P::subcommands().any(|command| command.definition.get_name() == name)
     }
 }
 
@@ -115,7 +115,8 @@ impl FlagSet for KeyNames {
             let flag = Arg::new(name).long(name).help(presentation.help);
             flag.action(ArgAction::SetTrue).group("protocol")
         });
-        let regional = key_names().filter_map(|(name, it)| it.has_datacenters.then_some(name));
+        let regional =
+            key_names().filter_map(|(name, names)| names.has_datacenters.then_some(name));
         command
             .args(flags)
             .group(ArgGroup::new("regional").args(regional))

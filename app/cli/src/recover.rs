@@ -50,7 +50,11 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     }
     let mut order = Order::Recover;
     if !options.yes {
-        let Some(proposal) = send(admin, &Order::DryRun)?.filter(|_| !options.dry_run) else {
+        let proposal = send(admin, &Order::DryRun)?;
+        if options.dry_run {
+            return Ok(Exit::Success);
+        }
+        let Some(proposal) = proposal else {
             return Ok(Exit::Success);
         };
         order = Order::Confirmed(proposal);

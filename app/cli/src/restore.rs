@@ -100,7 +100,13 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
     match options.config.as_ref().or(local.as_ref()) {
         Some(config) => as_node_user(
             config,
-            |spec| Some(&spec.layout.site_member().filter(|_| options.all_sites)?.dir),
+            |spec| {
+                if options.all_sites {
+                    Some(&spec.layout.site_member()?.dir)
+                } else {
+                    None
+                }
+            },
             async |spec, _| run(options, Some(spec)).await,
         ),
         None => block_on(async |_| run(options, None).await),
@@ -124,7 +130,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         .as_deref()
         .or(configured.and_then(|archive| archive.ca.as_deref()));
     let archive = Archive::new(Store::open(url, key_file, ca)?);
-    let site = spec.filter(|_| options.all_sites);
+    let site = if options.all_sites { spec } else { None };
     let site = site.map(|spec| LocalSite::new(spec, options)).transpose()?;
     let destination = match &options.data_dir {
         Some(dir) => {

@@ -79,7 +79,12 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
             Prepared::Stopped => return Ok(Exit::Success),
         }
     }
-    let Some(path) = meridian_conf::installation_of(&file).filter(|_| !dry_run) else {
+    let installation = if dry_run {
+        None
+    } else {
+        meridian_conf::installation_of(&file)
+    };
+    let Some(path) = installation else {
         return with_config(&file, async |spec, tasks| {
             logging::install(spec.conf.log.format, &spec.conf.log.level)?;
             if dry_run {
@@ -231,10 +236,10 @@ async fn run(
     let driver = local.map(|local| installation::start_driver(spec, local));
     let driver = OptionFuture::from(driver).await.transpose()?;
     let driver = driver.as_ref();
-    let witness = driver
-        .filter(|_| is_witness)
-        .map(|driver| Witness::start(spec, driver, metrics.clone(), &root));
-    let witness = witness.transpose()?;
+    let witness = match driver {
+        Some(driver) if is_witness => Some(Witness::start(spec, driver, metrics.clone(), &root)?),
+        Some(_) | None => None,
+    };
     let node = ports.map(|ports| Node::start(spec, ports, metrics, &root, driver));
     let node = OptionFuture::from(node).await.transpose()?;
 

@@ -158,12 +158,12 @@ async fn wait_for_machines(dir: &Directory, record: &Record, suspect: Option<&st
     loop {
         let reply = dir.call_except(suspect, &request, HUB_TIMEOUT).await;
         let reply = reply.context("the change is stored, but not confirmed")?;
-        let lagging = reply.lagging.context("the hub sent no list of machines")?;
+        let lagging = reply.lagging.context("the site sent no list of machines")?;
         let running = lagging.running.join(", ");
         if running.is_empty() {
             if !lagging.unreachable.is_empty() {
                 show_warning(&format!(
-                    "these machines follow only when they reach a hub again: {}",
+                    "these machines follow only when they reach a site again: {}",
                     lagging.unreachable.join(", ")
                 ));
             }
@@ -242,7 +242,11 @@ async fn wait_for_stop(dir: &Directory) -> Result<()> {
 fn show_removed(id: &str, record: Option<Record>) {
     if let Some(record) = record
         && record.uses_arbiter_cluster
-        && record.started().filter(|one| one.state.in_arbiter).count() < 3
+        && record
+            .started()
+            .filter(|machine| machine.state.in_arbiter)
+            .count()
+            < 3
     {
         show_warning(
             "the arbiter has fewer than three members, so automatic failover does not survive the loss of a region. Join a site or a witness in a third region",

@@ -80,9 +80,11 @@ pub(crate) fn local_record(admin: &AdminClient) -> Option<(Record, Machine)> {
 /// Continues while the node is unreachable. Ends when the output is closed.
 async fn watch(options: &Options) -> Result<Exit> {
     let output = Term::stdout();
-    let screen = (output.is_term() && !is_json())
-        .then(|| Screen::open(output.clone()))
-        .transpose()?;
+    let screen = if output.is_term() && !is_json() {
+        Some(Screen::open(output.clone())?)
+    } else {
+        None
+    };
     loop {
         let lines = load(options).await.unwrap_or_else(|error| {
             if is_json() {
@@ -121,7 +123,9 @@ async fn load(options: &Options) -> Result<Vec<String>> {
     }
     let mut document: Map<String, Value> = serde_json::from_str(&text).with_context(invalid)?;
     let mut overview = json!(overview.ok());
-    if let Some(fields) = overview.as_object_mut().filter(|_| !options.details) {
+    if let Some(fields) = overview.as_object_mut()
+        && !options.details
+    {
         fields.remove("history");
     }
     document.insert("overview".to_owned(), overview);
@@ -157,9 +161,13 @@ fn render(options: &Options, status: &NodeStatus, overview: &Result<Overview>) -
         let machines = local_record(&options.admin)
             .into_iter()
             .flat_map(|(record, _)| record.machines);
-        let cells = machines.map(|one| {
-            [one.id().to_string(), one.role.to_string(), one.host.into()]
-                .map(|cell| printable_line(&cell))
+        let cells = machines.map(|machine| {
+            [
+                machine.id().to_string(),
+                machine.role.to_string(),
+                machine.host.into(),
+            ]
+            .map(|cell| printable_line(&cell))
         });
         lines.extend(table(["MACHINE", "ROLE", "ADDRESS"], cells));
         rows.add_each("PROBLEM", &status.problems);

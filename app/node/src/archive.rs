@@ -41,7 +41,7 @@ pub fn archive_owner(conf: &Conf) -> Result<Option<Owner>> {
     let dir = Directory::new(path)?;
     Ok(Some(Owner {
         id: dir.installation_id()?,
-        restored_from: dir.record()?.0.restore.map(|it| it.archive_end),
+        restored_from: dir.record()?.0.restore.map(|restore| restore.archive_end),
     }))
 }
 

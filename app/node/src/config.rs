@@ -121,7 +121,9 @@ pub(super) fn engine_config(spec: &NodeSpec) -> EngineConfig {
 pub(super) fn quota_configs(conf: &Conf) -> Vec<QuotaConfig> {
     let ranges = |prefix: &String| {
         let name = prefix.strip_prefix('/').unwrap_or(prefix);
-        let of_protocols = PROTOCOLS.iter().flat_map(|it| it.quota_ranges(conf, name));
+        let of_protocols = PROTOCOLS
+            .iter()
+            .flat_map(|protocol| protocol.quota_ranges(conf, name));
         let mut ranges: Vec<_> = of_protocols.collect();
         let own = (KeyRange::prefix(prefix.as_bytes()), Content::Keys);
         ranges.retain(|(range, _)| !range.span().overlaps(&own.0.span()));
@@ -200,9 +202,15 @@ pub(super) fn forwards_clients(conf: &Conf) -> bool {
 /// Rejects a `home.tls` certificate that has a common name. etcd would run forwarded calls that have
 /// no token as the user of that name.
 pub(super) fn certificate_problem(conf: &Conf) -> Option<String> {
-    let home = conf.home.as_ref().filter(|_| forwards_clients(conf))?;
+    if !forwards_clients(conf) {
+        return None;
+    }
+    let home = conf.home.as_ref()?;
     let uses_tls = home.endpoints.iter().any(|e| e.scheme() == Scheme::Https);
-    let files = remote_tls(home.tls.as_ref().filter(|_| uses_tls)?);
+    if !uses_tls {
+        return None;
+    }
+    let files = remote_tls(home.tls.as_ref()?);
     let error = tls::anonymous_client_config(files.ca.as_deref(), files.identity).err()?;
     Some(format!("home.tls: {error}"))
 }

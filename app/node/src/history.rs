@@ -50,7 +50,8 @@ pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>)
         last_epoch = status.engine.home_has_leader.then_some(epoch);
         let is_changed = journal_file.is_some() && update_journal(&mut journal, new_epoch, status);
         node.past.lock().0 = journal.clone();
-        if let Some(file) = journal_file.clone().filter(|_| is_changed)
+        if is_changed
+            && let Some(file) = journal_file.clone()
             && let Ok(json) = serde_json::to_vec(&journal)
             && let Ok(Err(error)) =
                 tokio::task::spawn_blocking(move || replace_file(&file, &json)).await
@@ -86,11 +87,11 @@ fn update_journal(
     new_epoch: Option<Epoch>,
     status: NodeStatus,
 ) -> bool {
-    let last_move = status
-        .is_elected()
-        .then_some(status.site)
-        .flatten()
-        .and_then(|site| site.moving);
+    let last_move = if status.is_elected() {
+        status.site.and_then(|site| site.moving)
+    } else {
+        None
+    };
     let ended = last_move
         .filter(|last| last.ended.is_some() && moves.iter().all(|known| known.id != last.id));
     let is_changed = new_epoch.is_some() || ended.is_some();

@@ -126,7 +126,7 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
         report.free_disk_bytes = free_etcd_bytes(spec);
         // The check of the state directory usually covers the same disk.
         let is_reported = (report.findings.iter())
-            .any(|it| (it.check, it.level) == (Check::Disk, Level::Critical));
+            .any(|finding| (finding.check, finding.level) == (Check::Disk, Level::Critical));
         if let Some(free) = report
             .free_disk_bytes
             .filter(|free| *free < ETCD_BYTES_MIN && !is_reported)

@@ -99,7 +99,7 @@ fn other_sites_hubs(site: &Site) -> Vec<String> {
     let mut sites: Vec<_> = config.sites.iter().chain(recorded).collect();
     sites.retain(|(region, _)| **region != config.region);
     // The home goes first, because a third site may respond although it does not reach the home.
-    sites.sort_by_key(|(region, _)| newest.as_ref().is_none_or(|it| it.home != **region));
+    sites.sort_by_key(|(region, _)| newest.as_ref().is_none_or(|record| record.home != **region));
     let mut hubs = Vec::new();
     for hub in sites.into_iter().flat_map(|(_, hubs)| hubs) {
         if !hubs.contains(hub) {

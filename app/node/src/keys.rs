@@ -449,7 +449,7 @@ impl Keys {
         let claim = move |key: &[u8]| {
             PROTOCOLS
                 .iter()
-                .filter_map(|it| it.claim(&conf, &engine, key))
+                .filter_map(|protocol| protocol.claim(&conf, &engine, key))
                 .max()
         };
         EtcdKeys {
@@ -474,7 +474,7 @@ impl Keys {
     fn frontend_of(&self, name: &str) -> Result<(&dyn Frontend, &'static ProtocolTable), Error> {
         let mut known = PROTOCOLS
             .iter()
-            .filter_map(|it| Some((it.name(), it.table()?)));
+            .filter_map(|protocol| Some((protocol.name(), protocol.table()?)));
         let (title, table) = known
             .find(|(_, table)| table.name() == name)
             .ok_or_else(|| Error::Other("names: is not a known protocol".to_owned()))?;

@@ -146,7 +146,7 @@ pub fn file_problems(spec: &NodeSpec) -> Vec<String> {
     let logins = spec
         .conf
         .protocols()
-        .filter_map(|it| config::login_problem(&it.port().table, it.login()));
+        .filter_map(|protocol| config::login_problem(&protocol.port().table, protocol.login()));
     let mirror = spec.conf.mirror.iter().flat_map(standby::problems);
     protocols::problems(&spec.conf, &scope)
         .into_iter()
@@ -161,7 +161,11 @@ fn client_tls_problem(cluster: &Cluster) -> Option<TlsError> {
     let check = |endpoints: &[meridian_conf::Endpoint], tls: Option<&ClientTls>| {
         let uses_tls = (endpoints.iter()).any(|endpoint| endpoint.scheme() == Scheme::Https);
         let RemoteTls { ca, identity } = tls.map(remote_tls).unwrap_or_default();
-        uses_tls.then(|| tls::client_config(ca.as_deref(), identity).err())?
+        if uses_tls {
+            tls::client_config(ca.as_deref(), identity).err()
+        } else {
+            None
+        }
     };
     check(&cluster.endpoints, cluster.tls.as_ref()).or_else(|| {
         let peers = cluster.peers.as_ref()?;
@@ -262,7 +266,7 @@ impl Node {
             .iter()
             .map(|setup| setup.catalog.clone() as Arc<dyn DerivedState>);
         let derived = index
-            .chain(opened.filter_map(|it| it.derived.clone()))
+            .chain(opened.filter_map(|frontend| frontend.derived.clone()))
             .collect();
         let engine = Engine::start_with_derived(
             config,
@@ -282,9 +286,9 @@ impl Node {
         let peers = move || {
             let gateways = links.iter().flat_map(|links| links.region_gateways());
             gateways
-                .map(|it| Peer {
-                    name: it.name,
-                    urls: it.urls,
+                .map(|gateway| Peer {
+                    name: gateway.name,
+                    urls: gateway.urls,
                 })
                 .collect()
         };

@@ -40,7 +40,9 @@ pub(crate) async fn maintain(
 fn setting(table: meridian_conf::LocalReads, current: &LocalReads, site: &Site) -> LocalReads {
     let mut prefixes = table.prefixes;
     for protocol in PROTOCOLS {
-        let needed = prefixes.iter().find_map(|it| protocol.local_reads_need(it));
+        let needed = prefixes
+            .iter()
+            .find_map(|prefix| protocol.local_reads_need(prefix));
         prefixes.extend(needed.filter(|needed| !prefixes.contains(needed)));
     }
     let farthest = site

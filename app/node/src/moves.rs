@@ -92,7 +92,7 @@ impl Commands {
         let inputs = site.verification_inputs().ok_or_else(|| {
             let home = site.status().home;
             format!(
-                "this site is not a standby{}. Run the command against a standby site's hub",
+                "this site is not a standby{}. Run the command on a machine of a standby site",
                 home.map_or_else(String::new, |home| format!("; the home is {home}"))
             )
         })?;

@@ -24,23 +24,25 @@ const DEFAULT_CATALOG: fn(&Conf) -> CatalogSetup = meridian_gateway_consul::Cons
 
 /// Adds their tables to the settings of this process. Call it before any setting is read.
 pub fn register_protocols() {
-    meridian_conf::register_protocols(PROTOCOLS.iter().filter_map(|it| it.table()));
+    meridian_conf::register_protocols(PROTOCOLS.iter().filter_map(|protocol| protocol.table()));
 }
 
 /// Returns the protocols whose names differ from etcd's keys, by their names in lowercase.
 pub fn key_names() -> impl Iterator<Item = (&'static str, Presentation)> {
     PROTOCOLS
         .iter()
-        .filter_map(|it| Some((it.table()?.name(), it.presentation())))
+        .filter_map(|protocol| Some((protocol.table()?.name(), protocol.presentation())))
 }
 
 /// Checks the settings of the frontends, apart from their password files.
 pub(crate) fn problems(conf: &Conf, scope: &KeyScope) -> Vec<String> {
-    let ports = conf.gateway.iter().flat_map(|it| it.main_ports());
+    let ports = conf.gateway.iter().flat_map(|gateway| gateway.main_ports());
     let tls = ports.filter_map(|port| {
         meridian_frontend::port::tls_problem(&format!("{}.tls", port.table), port.tls.as_ref())
     });
-    let own = PROTOCOLS.iter().flat_map(|it| it.check(conf, scope));
+    let own = PROTOCOLS
+        .iter()
+        .flat_map(|protocol| protocol.check(conf, scope));
     tls.chain(own).collect()
 }
 

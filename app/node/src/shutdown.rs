@@ -40,7 +40,7 @@ pub(crate) async fn withdraw(node: &Components) {
         let serving = record
             .machines
             .iter()
-            .filter(|one| one.region == node.name.region && one.role != Role::Witness);
+            .filter(|machine| machine.region == node.name.region && machine.role != Role::Witness);
         serving.count() > 1
     });
     if has_neighbour && node.is_probed.load(Relaxed) && node.not_serving().is_none() {
@@ -60,11 +60,16 @@ pub(crate) async fn hand_over_and_drain(
     let deadline = || end.max(Instant::now() + limit.min(STEP_TIME_MIN));
     let site = node.upstream.site();
     let driver = node.driver.as_ref();
-    let machine = site.zip(driver).filter(|_| reason != StopReason::Ended);
-    let size = node
-        .site_size
-        .lock()
-        .filter(|_| reason == StopReason::Signal);
+    let machine = if reason == StopReason::Ended {
+        None
+    } else {
+        site.zip(driver)
+    };
+    let size = if reason == StopReason::Signal {
+        *node.site_size.lock()
+    } else {
+        None
+    };
     let first = async {
         match machine {
             Some((site, _)) => may_be_surplus(site, size).await || site.hand_over(deadline()).await,
@@ -73,7 +78,8 @@ pub(crate) async fn hand_over_and_drain(
     };
     let (is_drained, site_continues) = tokio::join!(drain(node, limit), first);
     // Another machine of the site may have begun to stop meanwhile.
-    if let Some((site, driver)) = machine.filter(|_| site_continues)
+    if site_continues
+        && let Some((site, driver)) = machine
         && !(is_surplus(site, size, end).await && leave(site, driver, deadline()).await)
     {
         site.hand_over(deadline()).await;

@@ -25,7 +25,10 @@ pub(super) async fn start(
 ) -> Result<Arc<Site>> {
     let conf = &spec.conf;
     let home = conf.home.as_ref().context("a site needs [home]")?;
-    let has_certificate_users = conf.gateway.iter().any(|it| it.auth.client_cert_auth);
+    let has_certificate_users = conf
+        .gateway
+        .iter()
+        .any(|gateway| gateway.auth.client_cert_auth);
     if has_certificate_users && conf.hub.certificate_users.is_empty() {
         tracing::warn!(
             "hub.certificate_users is empty: clients with only a certificate can write only at the home's own hub. List their users with `{}`",

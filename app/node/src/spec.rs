@@ -76,7 +76,11 @@ impl NodeSpec {
     /// Returns what reaches the members of `cluster`, if that is the arbiter or the site's managed cluster.
     pub fn connector(&self, cluster: &Cluster) -> Option<Arc<dyn Connector>> {
         let site = self.layout.site()?;
-        let own = self.conf.home.as_ref().filter(|_| site.member.is_some());
+        let own = if site.member.is_some() {
+            self.conf.home.as_ref()
+        } else {
+            None
+        };
         let is_managed = [own, site.arbiter_cluster()].contains(&Some(cluster));
         is_managed.then(|| site.links.router.clone() as _)
     }

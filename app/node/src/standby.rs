@@ -34,11 +34,10 @@ pub(crate) fn source(upstream: &Upstream, home_login: Option<Credentials>) -> So
 
 /// Connects to the site's own cluster. Returns `None` if the node is not a site's machine.
 pub fn site_cluster(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Option<Standby>> {
-    let own = spec
-        .conf
-        .home
-        .as_ref()
-        .filter(|_| spec.layout.site().is_some());
+    if spec.layout.site().is_none() {
+        return Ok(None);
+    }
+    let own = spec.conf.home.as_ref();
     own.map(|own| connect_cluster_of(spec, own, tasks).context("cannot use [home]"))
         .transpose()
 }

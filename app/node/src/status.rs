@@ -168,7 +168,9 @@ impl Components {
             return Some("the hub refuses this node, because another running node has the same name. Stop the clone".to_owned());
         }
         // Without clients, readiness depends only on the standby.
-        if let Some(mirror) = self.mirror.as_ref().filter(|_| self.frontends.is_empty()) {
+        if let Some(mirror) = self.mirror.as_ref()
+            && self.frontends.is_empty()
+        {
             return mirror.not_ready();
         }
         let why = self.engine.not_ready(self.ready_staleness)?;
@@ -427,7 +429,11 @@ fn rollout(driver: &Driver) -> Option<Rollout> {
             | RolloutProgress::Failed(_) => {}
         }
     }
-    (is_waiting || !rollout.restarting.is_empty()).then_some(rollout)
+    if is_waiting || !rollout.restarting.is_empty() {
+        Some(rollout)
+    } else {
+        None
+    }
 }
 
 /// Lists the machines, and tests the ports of the witnesses, which send no status.

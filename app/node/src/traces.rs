@@ -73,9 +73,10 @@ pub(super) fn start(spec: &NodeSpec, tasks: &TaskGroup) -> Result<()> {
 pub(super) fn load_tls(tracing: &Tracing) -> Result<Option<ReloadableClient>, TlsError> {
     let RemoteTls { ca, identity } = tracing.tls.as_ref().map(remote_tls).unwrap_or_default();
     let uses_tls = tracing.endpoint.scheme() == Scheme::Https;
-    uses_tls
-        .then(|| tls::client_config(ca.as_deref(), identity))
-        .transpose()
+    if !uses_tls {
+        return Ok(None);
+    }
+    tls::client_config(ca.as_deref(), identity).map(Some)
 }
 
 impl Exporter {

@@ -97,19 +97,22 @@ impl Contents {
         if let Mutation::Compact(revision) = mutation
             && !self.keeps_history
         {
-            let is_kept =
-                |it: &Mutation| matches!(it, Mutation::Commit(it) if it.revision.get() >= revision);
-            let removed = self.mutations.iter().take_while(|it| !is_kept(it)).count();
+            let is_kept = |logged: &Mutation| matches!(logged, Mutation::Commit(logged) if logged.revision.get() >= revision);
+            let removed = self
+                .mutations
+                .iter()
+                .take_while(|logged| !is_kept(logged))
+                .count();
             self.mutations
                 .drain(..removed)
-                .for_each(|it| self.base.apply(&it));
+                .for_each(|logged| self.base.apply(&logged));
         }
         self.mutations.push(mutation);
     }
 
     /// The revision of the last compaction.
     pub(super) fn compacted(&self) -> i64 {
-        let last = self.mutations.iter().rev().find_map(|it| match it {
+        let last = self.mutations.iter().rev().find_map(|logged| match logged {
             Mutation::Compact(revision) => Some(*revision),
             Mutation::Commit(_) | Mutation::Grant { .. } | Mutation::Revoke(_) => None,
         });
@@ -121,7 +124,7 @@ impl Contents {
         let mut leases = self.base.leases.clone();
         self.mutations
             .iter()
-            .for_each(|it| it.apply_to(&mut leases));
+            .for_each(|logged| logged.apply_to(&mut leases));
         leases
     }
 

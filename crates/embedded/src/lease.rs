@@ -57,11 +57,11 @@ pub(super) fn time_to_live(node: &Node, message: Bytes) -> Result<Bytes, CallErr
         };
         return Ok(encode(&missing));
     };
-    let keys = leases
-        .keys(id)
-        .filter(|_| request.keys)
-        .map(Bytes::copy_from_slice)
-        .collect();
+    let keys = if request.keys {
+        leases.keys(id).map(Bytes::copy_from_slice).collect()
+    } else {
+        Vec::new()
+    };
     let ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
     Ok(encode(&pb::LeaseTimeToLiveResponse {
         header,

@@ -28,7 +28,7 @@ pub(super) fn status(node: &Node, message: Bytes) -> Result<Bytes, CallError> {
         .disk
         .lock()
         .records()
-        .map(|(_, it)| it.encoded().len())
+        .map(|(_, record)| record.encoded().len())
         .sum();
     let db_size = EMPTY_BYTES + record_bytes as i64;
     Ok(encode(&pb::StatusResponse {

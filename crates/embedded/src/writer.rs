@@ -66,7 +66,9 @@ impl Writer {
         let mutations = self.pending.take_mutations();
         // A hash reads both under this lock.
         let mut contents = self.disk.lock();
-        mutations.iter().for_each(|it| contents.append(it.clone()));
+        mutations
+            .iter()
+            .for_each(|mutation| contents.append(mutation.clone()));
         self.committed.publish(&mutations);
         drop(contents);
         replies.into_iter().for_each(|reply| reply());

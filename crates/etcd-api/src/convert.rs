@@ -238,7 +238,11 @@ pub fn key_value(record: &Record, keys_only: bool) -> mvccpb::KeyValue {
 
 /// Converts an event, with the previous record if `prev_kv` is set.
 pub fn event(event: &Event, prev_kv: bool) -> mvccpb::Event {
-    let previous = event.previous.as_ref().filter(|_| prev_kv);
+    let previous = if prev_kv {
+        event.previous.as_ref()
+    } else {
+        None
+    };
     mvccpb::Event {
         r#type: if event.record.is_tombstone() {
             EventType::Delete.into()

@@ -129,7 +129,9 @@ impl RemoteHome {
             dialer.connector.clone_from(&config.connector);
         }
         if let Some(LocalSocket { member, path }) = config.local_socket
-            && let Some(dialer) = dialers.iter_mut().find(|it| *it.url.address() == member)
+            && let Some(dialer) = dialers
+                .iter_mut()
+                .find(|dialer| *dialer.url.address() == member)
         {
             dialer.socket = Some(path);
         }
@@ -150,7 +152,11 @@ impl RemoteHome {
         }
         Ok(Arc::new_cyclic(|this| Self {
             policy: Arc::default(),
-            anonymity: (config.forwards_clients && has_certificate).then(Anonymity::default),
+            anonymity: if config.forwards_clients && has_certificate {
+                Some(Anonymity::default())
+            } else {
+                None
+            },
             this: this.clone(),
             client: NodeClient::new(
                 pool.clone(),

@@ -324,10 +324,12 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     fn reserve(&mut self) -> Option<usize> {
         let is_free = self.reserved + self.per_segment <= BUDGET_BYTES;
-        is_free.then(|| {
+        if is_free {
             self.reserved += self.per_segment;
-            self.per_segment
-        })
+            Some(self.per_segment)
+        } else {
+            None
+        }
     }
 
     fn release(&mut self, reserved: usize, bytes: usize) {

@@ -42,11 +42,11 @@ impl FromStr for Version {
             .map(|n| n.parse::<u16>().map_err(|_| VersionError));
         let mut next = || numbers.next().unwrap_or(Err(VersionError));
         let version = Self::new(next()?, next()?, next()?);
-        numbers
-            .next()
-            .is_none()
-            .then_some(version)
-            .ok_or(VersionError)
+        if numbers.next().is_none() {
+            Ok(version)
+        } else {
+            Err(VersionError)
+        }
     }
 }
 

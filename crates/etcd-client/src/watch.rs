@@ -205,7 +205,9 @@ impl HomeWatch {
             }
             received => received?,
         };
-        if let Some(fragments) = self.fragments.as_mut().filter(|_| !batch.events.is_empty()) {
+        if let Some(fragments) = self.fragments.as_mut()
+            && !batch.events.is_empty()
+        {
             fragments.append(&mut batch.events);
             if batch.is_fragment {
                 return Ok(Vec::new());

@@ -142,8 +142,11 @@ impl Space for EtcdKeys {
     }
 
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
-        (self.shows_reserved || !record.key().starts_with(RESERVED))
-            .then(|| (record.key().to_vec(), Item::of(record)))
+        if self.shows_reserved || !record.key().starts_with(RESERVED) {
+            Some((record.key().to_vec(), Item::of(record)))
+        } else {
+            None
+        }
     }
 
     /// etcd's locks and elections create the key `NAME/LEASE`. The oldest one wins.
@@ -221,7 +224,10 @@ impl Space for Prefixed {
 
     async fn write(&self, cluster: &Cluster, edits: &[Edit]) -> Result<Written, Error> {
         let target = |edit: &Edit| {
-            let content = edit.after.as_ref().map(|it| (it.value.to_vec(), it.lease));
+            let content = edit
+                .after
+                .as_ref()
+                .map(|item| (item.value.to_vec(), item.lease));
             ([self.0, &edit.name].concat(), content)
         };
         write_guarded(cluster, edits, &target).await

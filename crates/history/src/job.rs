@@ -419,7 +419,11 @@ impl Job<'_> {
         let has_content = self.shows_values && self.is_exact && shown.len() == item.value.len();
         Value {
             size: item.value.len(),
-            text: (self.shows_values && !has_content).then(|| escape_lines(shown)),
+            text: if self.shows_values && !has_content {
+                Some(escape_lines(shown))
+            } else {
+                None
+            },
             content: has_content.then(|| Content::of(shown)),
             binary: str::from_utf8(&item.value).is_err(),
             label: escape(item.label.as_bytes()),

@@ -25,10 +25,10 @@ pub(crate) async fn list(job: &Job<'_>, after: &str) -> Result<Line, Error> {
     let mut more = false;
     // Returns whether the name is beyond the page.
     let mut add = |mut name: Vec<u8>, item| {
-        let Some(rest) = name
-            .strip_prefix(&prefix[..])
-            .filter(|_| job.selects(&name))
-        else {
+        if !job.selects(&name) {
+            return false;
+        }
+        let Some(rest) = name.strip_prefix(&prefix[..]) else {
             return false;
         };
         let slash = rest.iter().position(|byte| *byte == b'/');

@@ -58,10 +58,10 @@ pub(crate) async fn list(job: &Job<'_>) -> Result<Line, Error> {
     let revisions: Vec<_> = locks.values().map(|lock| lock.holder.since).collect();
     let mut stamps = job.stamps[0].stamps(&revisions).await.into_iter();
     for (name, Lock { holder, waiting }) in locks {
-        let stamp: Stamp = stamps
-            .next()
-            .filter(|_| holder.since > Revision::ZERO)
-            .unwrap_or_default();
+        let stamp = match stamps.next() {
+            Some(stamp) if holder.since > Revision::ZERO => stamp,
+            Some(_) | None => Stamp::default(),
+        };
         let line = Line::Lock {
             name: escape(&name),
             key: holder.key,

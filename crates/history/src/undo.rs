@@ -249,9 +249,11 @@ async fn revert(
                 None => _ = made.insert(edit.name.clone(), (edit, false)),
             }
         }
-        (made.len() <= ITEMS_MAX)
-            .then_some(())
-            .ok_or(PastError::TooLarge)
+        if made.len() <= ITEMS_MAX {
+            Ok(())
+        } else {
+            Err(PastError::TooLarge)
+        }
     };
     let mut unknown = Names::new();
     if reached < until {
@@ -408,7 +410,11 @@ fn check_past(revision: Revision, now: Revision) -> Result<(), Error> {
             "revision {revision} does not exist yet; the newest is {now}"
         ))
     };
-    (revision <= now).then_some(()).ok_or_else(future)
+    if revision <= now {
+        Ok(())
+    } else {
+        Err(future())
+    }
 }
 
 fn version(item: Option<&Item>) -> Option<i64> {

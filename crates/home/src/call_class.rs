@@ -167,8 +167,11 @@ fn is_election(message: &[u8], number: u32) -> Result<bool, MalformedField> {
     let mut fields = Fields(message);
     let mut found = false;
     while let Some((field, value)) = fields.try_next()? {
-        let lease = value.varint().filter(|_| field == number);
-        found |= lease.is_some_and(|id| LeaseId::new(id.cast_signed()).is_hub_election());
+        if field == number
+            && let Some(id) = value.varint()
+        {
+            found |= LeaseId::new(id.cast_signed()).is_hub_election();
+        }
     }
     Ok(found)
 }

@@ -22,7 +22,10 @@ pub fn set(metadata: &mut MetadataMap, name: &str) {
 pub fn of(metadata: &MetadataMap) -> Option<String> {
     let name = metadata.get_bin(KEY)?.to_bytes().ok()?;
     let has_token = metadata.contains_key("token") || metadata.contains_key("authorization");
-    String::from_utf8(name.into()).ok().filter(|_| !has_token)
+    if has_token {
+        return None;
+    }
+    String::from_utf8(name.into()).ok()
 }
 
 /// Replaces etcd's refusal of a call that was sent without its user by one that states the `problem`.

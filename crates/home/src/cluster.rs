@@ -175,12 +175,11 @@ impl Cluster {
             durability: self.durability,
             ..Call::new(method, message)
         };
-        match self
-            .send_by
-            .as_ref()
-            .filter(|_| method.is_write())
-            .map(|deadline| deadline())
-        {
+        let deadline = match &self.send_by {
+            Some(deadline) if method.is_write() => Some(deadline()),
+            Some(_) | None => None,
+        };
+        match deadline {
             Some(Deadline::Expired) => {
                 return Err(CallError::new(
                     tonic::Code::Unavailable,

@@ -339,7 +339,9 @@ impl Load {
             .map(|deadline| self.last_start(deadline, lane, cost));
         let queue = &self.lanes[lane as usize];
         let turn = queue.acquire(origin, cost, share, last_start).await;
-        if let Some(deadline) = call.deadline.filter(|_| turn.is_err()) {
+        if let Some(deadline) = call.deadline
+            && turn.is_err()
+        {
             sleep_until(deadline).await;
         }
         Ok(Admitted {
@@ -525,7 +527,9 @@ impl Admitted<'_> {
         }
         let result = response.await;
         let is_served = !result.as_ref().is_err_and(CallError::is_transient);
-        if let Some(turn) = self.turn.as_ref().filter(|_| is_served) {
+        if let Some(turn) = self.turn.as_ref()
+            && is_served
+        {
             turn.note_served();
         }
         match &result {
@@ -545,7 +549,9 @@ impl Admitted<'_> {
     }
 
     fn record_latency(&self) {
-        if let Some(sent) = self.sent.filter(|_| self.lane == Lane::Passwords) {
+        if let Some(sent) = self.sent
+            && self.lane == Lane::Passwords
+        {
             let latency = &mut *self.load.login_latency.lock();
             *latency = sent.elapsed().max(*latency);
         }
@@ -574,7 +580,11 @@ impl Drop for Admitted<'_> {
         let turn = self.turn.take();
         let puts = self.puts.take();
         let end = sent + linger(self.cost);
-        let barrier = self.load.barrier.clone().filter(|_| self.may_write);
+        let barrier = if self.may_write {
+            self.load.barrier.clone()
+        } else {
+            None
+        };
         let keep_turn = async move {
             sleep_until(end).await;
             if let Some(barrier) = barrier {
@@ -687,9 +697,11 @@ mod tests {
                 metadata: Default::default(),
                 message: Default::default(),
             };
-            is_correct
-                .then_some(reply)
-                .ok_or(EtcdError::AUTH_FAILED.into())
+            if is_correct {
+                Ok(reply)
+            } else {
+                Err(EtcdError::AUTH_FAILED.into())
+            }
         };
         load.admit(&call, None, || false)
             .await?

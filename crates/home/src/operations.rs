@@ -96,7 +96,9 @@ pub fn list(call: &Call) -> Result<Vec<Operation>, CallError> {
             let kind = OperationKind::Put {
                 bytes: bytes(message, 3).len(),
             };
-            all.extend(call.method.is_write().then_some(Operation { range, kind }));
+            if call.method.is_write() {
+                all.push(Operation { range, kind });
+            }
         }
         Method::ElectionProclaim => {
             // Protobuf merges the occurrences of a message.
@@ -196,7 +198,10 @@ fn add_request(all: &mut Vec<Operation>, field: u32, request: &[u8], depth: u32)
 /// Returns the user and the token if `call` is a login. A request that is not in its canonical encoding is
 /// ignored, because etcd could have read another name from it.
 pub fn login<'a>(call: &Call, reply: &'a Reply) -> Option<(String, &'a [u8])> {
-    let message = (call.method == Method::AuthAuthenticate).then_some(&*call.message)?;
+    if call.method != Method::AuthAuthenticate {
+        return None;
+    }
+    let message = &*call.message;
     let request = AuthenticateRequest::decode(message).ok()?;
     (request.encode_to_vec() == message).then(|| (request.name, bytes(&reply.message, 2)))
 }

@@ -1,6 +1,6 @@
 //! Confines calls to the keys that a restricted node certificate allows.
 
-use std::{future::ready, sync::Arc};
+use std::{future::ready, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -140,7 +140,7 @@ impl ScopedHome {
         };
         let lease: pb::LeaseTimeToLiveResponse = decode(self.home.unary(lookup).await?.message)?;
         let permitted = lease.keys.iter().all(|key| self.scope.contains(key));
-        permitted.then_some(()).ok_or_else(denied)
+        if permitted { Ok(()) } else { Err(denied()) }
     }
 }
 
@@ -203,7 +203,17 @@ impl Home for ScopedHome {
             replies = self.home.stream(call) => replies?,
         };
         let permitted = (replies.messages).take_until(violated.clone().cancelled_owned());
-        let error = stream::iter([Err(denied())]).filter(move |_| ready(violated.is_cancelled()));
+        // This stream is polled only after the permitted responses have ended.
+        let error = stream::poll_fn({
+            let mut error = Some(Err(denied()));
+            move |_| {
+                Poll::Ready(if violated.is_cancelled() {
+                    error.take()
+                } else {
+                    None
+                })
+            }
+        });
         replies.messages = permitted.chain(error).boxed();
         Ok(replies)
     }

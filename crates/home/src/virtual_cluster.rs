@@ -155,12 +155,14 @@ fn patch_response(
 fn patch_header(header: &[u8], number: u32, change: impl FnOnce(u64) -> u64) -> Option<Vec<u8>> {
     let (range, old) = locate(header, number, Value::varint).unwrap_or((0..0, 0));
     let new = change(old);
-    (new != old).then(|| {
+    if new != old {
         let len = encoding::uint64::encoded_len(number, &new);
-        splice(header, range, len, |out| {
+        Some(splice(header, range, len, |out| {
             encoding::uint64::encode(number, &new, out);
-        })
-    })
+        }))
+    } else {
+        None
+    }
 }
 
 /// Returns the position, including the tag, and the value of the first field with this number.
@@ -173,7 +175,9 @@ fn locate<'a, T>(
     loop {
         let start = message.len() - fields.0.len();
         let (found, value) = fields.next()?;
-        if let Some(value) = read(value).filter(|_| found == number) {
+        if found == number
+            && let Some(value) = read(value)
+        {
             return Some((start..message.len() - fields.0.len(), value));
         }
     }

@@ -53,7 +53,11 @@ impl Model {
         let before = self.state(revision - 1);
         let previous = |record: &Record| {
             let creates = record.fields().create_revision.get() == revision;
-            before.get(record.key()).filter(|_| !creates).cloned()
+            if creates {
+                None
+            } else {
+                before.get(record.key()).cloned()
+            }
         };
         self.written[revision as usize - 2]
             .iter()
@@ -173,7 +177,7 @@ impl TxnRun<'_> {
         self.written.push(new);
         Ok(OpResult::Put {
             revision: self.revision(),
-            previous: old.filter(|_| op.prev_kv),
+            previous: if op.prev_kv { old } else { None },
         })
     }
 

@@ -311,9 +311,10 @@ impl Keyspace {
 
     /// Returns the change at `revision`, if it is still available.
     pub fn change(&self, revision: Revision) -> Option<&Arc<Change>> {
-        self.history
-            .get(revision)
-            .filter(|_| revision >= self.compacted)
+        if revision < self.compacted {
+            return None;
+        }
+        self.history.get(revision)
     }
 
     /// Prevents `revision` from being freed. A compaction still hides it from new readers.

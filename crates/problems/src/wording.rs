@@ -474,7 +474,7 @@ impl Problem {
             NotReady { reason } => only(&format!("not ready: {reason}")),
             Detour { via } => with_fix(
                 &format!("this node reaches its hub only through {via}"),
-                "Check the network path to the hubs.",
+                "Check the network path to the sites.",
             ),
             LinkMtuLow {
                 peer,
@@ -791,9 +791,9 @@ impl Remedy {
             Self::StartOrRemove(_) => {
                 "Start what has stopped, or repair the network path to it. Only if it is lost for good:"
             }
-            Self::CheckHome => "Check the home's hubs, its etcd and the network.",
-            Self::CheckPathToHome => "Check the home's hubs, and the network path to them.",
-            Self::CheckTarget(region) => &format!("Check the hubs and the etcd of {region}."),
+            Self::CheckHome => "Check the home's machines, its etcd and the network.",
+            Self::CheckPathToHome => "Check the home's machines, and the network path to them.",
+            Self::CheckTarget(region) => &format!("Check the machines and the etcd of {region}."),
             Self::CheckTakeover => "Check the site that is taking over.",
             Self::CheckStandby => "Check the standby.",
             Self::CheckArbiter => "Restore the arbiter, or the connection to it.",
@@ -809,7 +809,7 @@ impl Remedy {
             }
             Self::Promote => "Restore the home, or promote the standby.",
             Self::RecoverHome => {
-                "Check the home's hubs, its etcd and the network. If its machines are lost for good, recover."
+                "Check the home's machines, its etcd and the network. If its machines are lost for good, recover."
             }
             Self::RecoverFromMinority => {
                 "Start the home's machines. If they are lost for good, recover."
@@ -859,7 +859,7 @@ pub fn revisions(count: u64) -> String {
 fn outage_fix(hint: OutageHint) -> String {
     match hint {
         OutageHint::Moving => "The home is moving.".to_owned(),
-        OutageHint::NoHub => "No hub is reachable, or none is elected: check the home's machines and the network path to them.".to_owned(),
+        OutageHint::NoHub => "No machine of the home is reachable, or none is elected: check those machines and the network path to them.".to_owned(),
         OutageHint::HubFails => "Check the home's machines and its etcd.".to_owned(),
         OutageHint::OwnSite => format!("If its etcd has lost quorum for good and no standby can take over, run `{}`.", Advice::Recover),
         OutageHint::OwnEtcd => "If its etcd has lost quorum for good, promote a standby or restore a backup.".to_owned(),
@@ -868,7 +868,7 @@ fn outage_fix(hint: OutageHint) -> String {
 
 fn login_fix(login: &LoginKind) -> String {
     match login {
-        LoginKind::Frontend => "The home's hub corrects that by itself.".to_owned(),
+        LoginKind::Frontend => "The home corrects that by itself.".to_owned(),
         LoginKind::Hub => format!(
             "Name a user with the role root: `{}`.",
             Advice::ConfigSetTo(&"home.user=USER home.password_file=FILE")
@@ -898,7 +898,7 @@ fn space_fix(is_managed: bool) -> &'static str {
 
 fn renewal_fix(renews_itself: bool) -> &'static str {
     if renews_itself {
-        "The node renews it when it reaches a hub. If your own CA expires, see docs/security.md#use-your-own-ca."
+        "The node renews it when it reaches a site. If your own CA expires, see docs/security.md#use-your-own-ca."
     } else {
         "Replace the file. See docs/security.md#encrypt-client-ports."
     }

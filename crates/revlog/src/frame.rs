@@ -112,9 +112,11 @@ pub(crate) struct FrameParts<'a> {
 
 impl<'a> FrameParts<'a> {
     pub(crate) fn without_flags(self) -> Result<Reader<'a>, DecodeError> {
-        (self.flags == 0)
-            .then(|| Reader::new(self.body))
-            .ok_or(DecodeError::Malformed("unknown flags"))
+        if self.flags == 0 {
+            Ok(Reader::new(self.body))
+        } else {
+            Err(DecodeError::Malformed("unknown flags"))
+        }
     }
 }
 
@@ -161,9 +163,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
-        (self.remaining() == 0)
-            .then_some(())
-            .ok_or(DecodeError::Malformed("trailing bytes"))
+        if self.remaining() == 0 {
+            Ok(())
+        } else {
+            Err(DecodeError::Malformed("trailing bytes"))
+        }
     }
 
     /// Reads the length of a list, and checks that the input can hold that many items.
@@ -182,9 +186,11 @@ impl<'a> Reader<'a> {
             varint::Error::Overflow => INVALID_VARINT,
         })?;
         self.offset += varint::len(value);
-        (self.remaining() == rest.len())
-            .then_some(value)
-            .ok_or(INVALID_VARINT)
+        if self.remaining() == rest.len() {
+            Ok(value)
+        } else {
+            Err(INVALID_VARINT)
+        }
     }
 
     pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {

@@ -85,7 +85,9 @@ pub(crate) fn parse_record_at(
     revision: Revision,
 ) -> Result<Record, DecodeError> {
     let record = parse_record(reader)?;
-    (record.mod_revision() == revision)
-        .then_some(record)
-        .ok_or(Malformed("record has the wrong revision"))
+    if record.mod_revision() == revision {
+        Ok(record)
+    } else {
+        Err(Malformed("record has the wrong revision"))
+    }
 }

@@ -50,7 +50,8 @@ impl FromStr for Host {
         // A resolver takes a name that ends in a number for an IPv4 address. TLS refuses only the decimal ones.
         let last = name.trim_end_matches('.').rsplit('.').next();
         let hexadecimal = last.and_then(|label| label.strip_prefix("0x"));
-        let is_number = hexadecimal.is_some_and(|it| it.chars().all(|c| c.is_ascii_hexdigit()));
+        let is_number =
+            hexadecimal.is_some_and(|digits| digits.chars().all(|c| c.is_ascii_hexdigit()));
         if is_number || DnsName::try_from(name.as_str()).is_err() {
             return Err(BAD_HOST);
         }

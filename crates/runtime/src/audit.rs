@@ -277,18 +277,18 @@ mod tests {
             ..Entry::new(event, &Author::default(), ("Put", "Ok"), [[b'k'; 600]; 3])
         };
         let mut queue = Queue::EMPTY;
-        let denials = (0..20_000)
-            .filter(|_| queue.push(entry(Event::Denied)))
-            .count();
+        let denials: usize = (0..20_000)
+            .map(|_| usize::from(queue.push(entry(Event::Denied))))
+            .sum();
         assert_eq!((denials, queue.dropped), (5000, 15_000));
         let keys = [[1_u8; 512]; 128];
         let mut large = Entry::new(Event::Write, &Author::default(), ("Txn", "Ok"), keys);
         assert_eq!((large.keys.len(), large.more_keys), (4, Some(124)));
         large.shorten(true);
         assert!(large.is_rejected && large.more_keys == Some(127));
-        let writes = (0..20_000)
-            .filter(|_| queue.push(entry(Event::Write)))
-            .count();
+        let writes: usize = (0..20_000)
+            .map(|_| usize::from(queue.push(entry(Event::Write))))
+            .sum();
         assert!((10_000..20_000).contains(&writes) && queue.bytes <= QUEUE_BYTES_MAX);
         assert_eq!(queue.dropped as usize, 40_000 - denials - writes);
     }

@@ -126,8 +126,10 @@ fn is_embedded(headers: &HeaderMap) -> bool {
 }
 
 fn preflight(request: &Parts) -> Option<Response<Bytes>> {
-    let method = request.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let method = method.filter(|_| request.method == Method::OPTIONS)?;
+    if request.method != Method::OPTIONS {
+        return None;
+    }
+    let method = request.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
     let mut response = Response::new(Bytes::new());
     let headers = response.headers_mut();
     headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, method.clone());

@@ -84,7 +84,7 @@ pub fn memory_limit() -> Option<u64> {
     let limit = cgroup_memory_limit(Path::new("/sys/fs/cgroup"), &groups);
     limit
         .into_iter()
-        .chain(machine_memory().map(|it| it.total))
+        .chain(machine_memory().map(|memory| memory.total))
         .min()
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn process_start() -> Option<Instant> {
 pub fn assert_repeats(run: impl Fn() -> String) {
     let [first, second] = [run(), run()];
     let mut lines = first.lines().zip(second.lines());
-    if let Some(at) = lines.position(|(one, other)| one != other) {
+    if let Some(at) = lines.position(|(left, other)| left != other) {
         let shown = |log: &str| {
             log.lines()
                 .take(at + 1)

@@ -106,9 +106,11 @@ impl Span {
     #[inline]
     pub fn root(name: &'static str, kind: SpanKind) -> Self {
         Self(TRACER.get().and_then(|tracer| {
-            tracer
-                .samples(fastrand::u32(..))
-                .then(|| tracer.start(name, kind, fastrand::u128(1..), None))?
+            if tracer.samples(fastrand::u32(..)) {
+                tracer.start(name, kind, fastrand::u128(1..), None)
+            } else {
+                None
+            }
         }))
     }
 
@@ -364,7 +366,7 @@ mod tests {
         let _queue = enable("eu/gw-1".to_owned(), 1_000_000).unwrap();
         assert!(!is_recorded("00-IDS-00"));
         assert!(is_recorded("invalid"));
-        let recorded = (0..2 * QUEUED_SPANS_MAX).filter(|_| is_recorded("00-IDS-01"));
-        assert_eq!(recorded.count(), QUEUED_SPANS_MAX - 1);
+        let recorded = (0..2 * QUEUED_SPANS_MAX).map(|_| usize::from(is_recorded("00-IDS-01")));
+        assert_eq!(recorded.sum::<usize>(), QUEUED_SPANS_MAX - 1);
     }
 }

@@ -188,7 +188,11 @@ fn machine_health(checks: &Checks, key: &CheckKey, reachable: bool) -> Option<Pr
     if alive {
         return Some(ProbeResult::new(Status::Passing, ALIVE));
     }
-    (has_answered || expired).then(|| ProbeResult::new(Status::Critical, UNREACHABLE))
+    if has_answered || expired {
+        Some(ProbeResult::new(Status::Critical, UNREACHABLE))
+    } else {
+        None
+    }
 }
 
 /// Returns the worst result among the checks that an alias refers to.

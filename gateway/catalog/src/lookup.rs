@@ -275,7 +275,7 @@ pub fn sort_by_distance<T>(
     let mut within = items.len();
     if let Some(distances) = distances {
         let mut sorted: Vec<_> = distances.into_iter().zip(items.drain(..)).collect();
-        sorted.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+        sorted.sort_by(|(distance, _), (other, _)| distance.total_cmp(other));
         items.extend(sorted.into_iter().map(|(_, item)| item));
         within = ORIGIN_SEARCH_MAX;
     }

@@ -261,10 +261,10 @@ impl ServiceRecord {
 
     /// Returns the service that this is a Connect proxy for.
     pub fn proxy_destination(&self) -> Option<&str> {
-        let proxy = self
-            .proxy
-            .as_ref()
-            .filter(|_| self.kind == "connect-proxy")?;
+        if self.kind != "connect-proxy" {
+            return None;
+        }
+        let proxy = self.proxy.as_ref()?;
         let field = |field: &str| proxy.get(field)?.as_str();
         field("DestinationServiceName").or_else(|| field("destination_service_name"))
     }

@@ -233,7 +233,11 @@ impl Agent {
 
     /// Returns the record of a new node for this machine.
     pub fn record(&self, store: &Store) -> NodeRecord {
-        let wan = store.config.wan_address.as_ref().filter(|_| self.is_own);
+        let wan = if self.is_own {
+            store.config.wan_address.as_ref()
+        } else {
+            None
+        };
         let tagged = [
             ("lan", &self.address),
             ("wan", wan.unwrap_or(&self.address)),
@@ -347,9 +351,14 @@ async fn update_members(store: &Store) -> Result<()> {
             is_linked |= gateway.is_linked;
         }
         let is_first = members.iter().find(|name| wanted.contains(*name)) == Some(&store.name);
-        wanted.retain(|_| is_linked);
-        wanted.extend(members.iter().filter(|_| !is_settled).cloned());
-        ((members.is_empty() || is_first) && !wanted.iter().eq(members)).then_some(wanted)
+        if !is_linked {
+            wanted.clear();
+        }
+        if !is_settled {
+            wanted.extend(members.iter().cloned());
+        }
+        let must_write = (members.is_empty() || is_first) && !wanted.iter().eq(members);
+        must_write.then_some(wanted)
     });
     let Some(wanted) = wanted else {
         return Ok(());

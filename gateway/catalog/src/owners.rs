@@ -197,7 +197,11 @@ impl Owners {
                 let Announcement {
                     owner, timeouts, ..
                 } = *self.put(draft, record)?.announcement?;
-                (timeouts.is_none() && owner != self.store.name).then(|| owner.into_boxed_str())
+                if timeouts.is_none() && owner != self.store.name {
+                    Some(owner.into_boxed_str())
+                } else {
+                    None
+                }
             };
             Ok(records.iter().map(previous_owner).collect::<Vec<_>>())
         };
@@ -240,7 +244,7 @@ impl Owners {
             return Ok(());
         }
         let view = self.store.admit_regional().await?;
-        let releases: Vec<_> = holds.iter().map(|it| it.release.clone()).collect();
+        let releases: Vec<_> = holds.iter().map(|hold| hold.release.clone()).collect();
         let staged = self.stage_release(&view, &releases, false)?;
         self.store.settle(staged, false).await;
         Ok(())
@@ -293,7 +297,9 @@ impl Owners {
     /// Whether a connection to this gateway has registered the instance last.
     fn is_for_connection(&self, record: &ServiceRecord) -> bool {
         let announcement = record.announcement.as_ref();
-        announcement.is_some_and(|it| it.owner == self.store.name && it.timeouts.is_none())
+        announcement.is_some_and(|announcement| {
+            announcement.owner == self.store.name && announcement.timeouts.is_none()
+        })
     }
 
     /// The instances of a client that `is_moving` stay for a while.
@@ -314,13 +320,15 @@ impl Owners {
                 let remaining = records.last().map(|(_, record)| record.to_vec());
                 let previous_owner = previous_owner
                     .as_deref()
-                    .filter(|it| gateways.live.contains(*it))
+                    .filter(|owner| gateways.live.contains(*owner))
                     .map(str::to_owned);
                 if remaining.is_none() {
                     held.remove(id);
                 }
                 let key = self.key(id);
-                let Some(mut stored) = draft.get_json(&key).filter(|it| self.is_for_connection(it))
+                let Some(mut stored) = draft
+                    .get_json(&key)
+                    .filter(|record| self.is_for_connection(record))
                 else {
                     continue;
                 };
@@ -422,8 +430,8 @@ impl Sweeper {
         let started = Instant::now();
         owners.end_charges();
         let mut cost = started.elapsed();
-        let indexes =
-            store.read_local_region(|it| [it.services_index.get(), it.checks_index.get()]);
+        let indexes = store
+            .read_local_region(|region| [region.services_index.get(), region.checks_index.get()]);
         let inputs = (
             indexes,
             self.gateways.settled.then(|| self.gateways.live.clone()),
@@ -453,7 +461,7 @@ impl Sweeper {
             let lost = state
                 .held
                 .iter()
-                .filter(|(_, it)| is_reloaded || it.found_in != self.round);
+                .filter(|(_, held)| is_reloaded || held.found_in != self.round);
             lost.map(|(id, _)| id.clone()).collect()
         };
         for batch in lost.chunks(BATCH_MAX) {
@@ -496,7 +504,10 @@ impl Sweeper {
                     expired.extend(expiry);
                 }
             }
-            for check in entry.checks().filter(|it| it.record.overrides.is_some()) {
+            for check in entry
+                .checks()
+                .filter(|check| check.record.overrides.is_some())
+            {
                 let id = &check.record.check_id;
                 if entry.service(&check.record.service_id).is_none()
                     && self.age(state, id, check.stamp) > OVERRIDES_DELAY
@@ -610,9 +621,10 @@ impl Sweeper {
     /// Whether this gateway needs no other to tell that an instance has ended.
     fn knows_of_client(&self, record: &ServiceRecord) -> bool {
         let announcement = record.announcement.as_ref();
-        announcement.is_some_and(|it| {
-            it.owner == self.gateways.own_name
-                && (it.timeouts.is_some() || it.vacancy == Some(Vacancy::Returned))
+        announcement.is_some_and(|announcement| {
+            announcement.owner == self.gateways.own_name
+                && (announcement.timeouts.is_some()
+                    || announcement.vacancy == Some(Vacancy::Returned))
         })
     }
 
@@ -626,10 +638,9 @@ impl Sweeper {
 
     /// Whether a gateway that holds this instance must replace its record.
     fn needs_owner(&self, record: &ServiceRecord) -> bool {
-        record
-            .announcement
-            .as_ref()
-            .is_none_or(|it| it.vacancy.is_some() || self.is_orphan(it))
+        record.announcement.as_ref().is_none_or(|announcement| {
+            announcement.vacancy.is_some() || self.is_orphan(announcement)
+        })
     }
 
     /// Writes held instances again. After a reload, the catalog may have older versions of them.
@@ -645,10 +656,12 @@ impl Sweeper {
             for id in ids {
                 let stored = draft.get_json::<ServiceRecord>(&owners.key(id));
                 let is_wanted = is_reloaded
-                    || stored
-                        .is_none_or(|it| owners.is_for_connection(&it) || self.needs_owner(&it));
+                    || stored.is_none_or(|stored| {
+                        owners.is_for_connection(&stored) || self.needs_owner(&stored)
+                    });
                 if is_wanted
-                    && let Some((_, record)) = state.held.get(id).and_then(|it| it.records.last())
+                    && let Some((_, record)) =
+                        state.held.get(id).and_then(|held| held.records.last())
                 {
                     owners.put_encoded(draft, id, record.to_vec());
                 }

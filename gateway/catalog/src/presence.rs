@@ -76,7 +76,8 @@ impl Presence {
                 && heartbeat.answers.len() <= ANSWERS_MAX
             {
                 let known = self.heartbeats.get(&heartbeat.name);
-                self.owes_answer |= heartbeat.question > known.map_or(0, |(it, ..)| it.question);
+                self.owes_answer |=
+                    heartbeat.question > known.map_or(0, |(previous, ..)| previous.question);
                 self.last_sequence += 1;
                 self.heartbeats.insert(
                     heartbeat.name.clone(),
@@ -126,7 +127,7 @@ impl Presence {
     pub(crate) fn has_answered(&self, other: &str, name: &str, after: u64) -> bool {
         let answer = self
             .of(other)
-            .and_then(|it| it.answers.get(&fnv1a(name.as_bytes())));
+            .and_then(|heartbeat| heartbeat.answers.get(&fnv1a(name.as_bytes())));
         other == name || answer.is_some_and(|question| *question > after)
     }
 

@@ -135,10 +135,13 @@ fn resolve<'a>(
     }
     let lower = id_or_name.to_lowercase();
     let is_accepted = |found: &&Arc<PreparedQuery>| accepts(&found.definition);
-    let by_id = is_uuid(&lower)
-        .then(|| sets.clone().find_map(|set| set.by_id.get(&lower)))
-        .flatten()
-        .filter(is_accepted);
+    let by_id = if is_uuid(&lower) {
+        sets.clone()
+            .find_map(|set| set.by_id.get(&lower))
+            .filter(is_accepted)
+    } else {
+        None
+    };
     if by_id.is_some_and(|found| found.definition.is_template()) {
         return Err(ResolveError::TemplateById);
     }

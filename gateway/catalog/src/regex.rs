@@ -148,7 +148,7 @@ impl Translator<'_> {
             self.rest = rest;
             return quoted
                 .chars()
-                .try_for_each(|one| self.push_literal(one.into()));
+                .try_for_each(|character| self.push_literal(character.into()));
         }
         if let Some(class) = self.escaped_class()? {
             self.push_class(&class);
@@ -302,7 +302,10 @@ impl Translator<'_> {
             self.number(octal, 8)
         } else if self.take("x{") {
             let digits = self.rest.find('}').unwrap_or(0);
-            self.number(digits, 16).filter(|_| self.take("}"))
+            match self.number(digits, 16) {
+                Some(number) if self.take("}") => Some(number),
+                Some(_) | None => None,
+            }
         } else {
             match self.next()? {
                 'x' => self.number(2, 16),
@@ -323,8 +326,10 @@ impl Translator<'_> {
     fn number(&mut self, length: usize, radix: u32) -> Option<u32> {
         let (digits, rest) = self.rest.split_at_checked(length)?;
         self.rest = rest;
-        let number = u32::from_str_radix(digits, radix).ok();
-        number.filter(|_| !digits.starts_with('+'))
+        if digits.starts_with('+') {
+            return None;
+        }
+        u32::from_str_radix(digits, radix).ok()
     }
 
     /// Adds the other cases if the flags say so. Negation comes after that.
@@ -354,7 +359,7 @@ impl Translator<'_> {
     }
 
     fn push_class(&mut self, class: &Class) {
-        let escape = |one: char| regex_lite::escape(&one.to_string());
+        let escape = |character: char| regex_lite::escape(&character.to_string());
         let text = match class.ranges() {
             // Matches nothing.
             [] => r"(?:\b\B)".to_owned(),
@@ -362,7 +367,7 @@ impl Translator<'_> {
             ranges => {
                 let ranges = ranges
                     .iter()
-                    .map(|one| format!("{}-{}", escape(one.start()), escape(one.end())));
+                    .map(|range| format!("{}-{}", escape(range.start()), escape(range.end())));
                 format!("[{}]", ranges.collect::<String>())
             }
         };
@@ -378,7 +383,11 @@ impl Translator<'_> {
 /// Parses a number of `{n,m}`. It has neither a sign nor leading zeros.
 fn count(text: &str) -> Option<u32> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    (is_number && (text == "0" || !text.starts_with('0'))).then(|| text.parse().unwrap_or(u32::MAX))
+    if is_number && (text == "0" || !text.starts_with('0')) {
+        Some(text.parse().unwrap_or(u32::MAX))
+    } else {
+        None
+    }
 }
 
 /// Returns the characters between two code points. Surrogates are left out, because no text contains them.

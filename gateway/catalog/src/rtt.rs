@@ -92,7 +92,7 @@ pub async fn follow(store: Arc<Store>) {
                     .unwrap_or(Some(store.regions.already_stale_instant()));
                 // The last key has expired, so the region has already been silent for one TTL.
                 let since = since.or(Instant::now().checked_sub(LEASE_TTL));
-                silence.insert(region, since.filter(|_| !is_alive));
+                silence.insert(region, if is_alive { None } else { since });
             }
         });
         let silent = silence

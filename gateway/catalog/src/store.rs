@@ -745,8 +745,9 @@ impl Store {
             ..Gateways::default()
         };
         for (name, node) in nodes {
-            view.local
-                .extend((node == view.own_node).then(|| name.clone()));
+            if node == view.own_node {
+                view.local.insert(name.clone());
+            }
             view.live.insert(name);
             *view.count_by_node.entry(node).or_default() += 1;
         }

@@ -310,8 +310,13 @@ impl Acls {
             return Token::NotNeeded;
         }
         let may_exist = is_configured || (has_acls && secret != Some(ANONYMOUS_SECRET));
-        let authorizer = self.resolve(config, secret).filter(|_| may_exist);
-        authorizer.map_or(Token::Unknown, |it| Token::Known(Box::new(it)))
+        if !may_exist {
+            return Token::Unknown;
+        }
+        let authorizer = self.resolve(config, secret);
+        authorizer.map_or(Token::Unknown, |authorizer| {
+            Token::Known(Box::new(authorizer))
+        })
     }
 
     /// Returns the permissions of a secret, or `None` if no token has it. Without ACLs, any secret may do anything.
@@ -319,7 +324,10 @@ impl Acls {
         let secret = secret
             .or(config.default_token.as_deref())
             .unwrap_or(ANONYMOUS_SECRET);
-        let Some(settings) = self.settings(config).filter(|_| !config.has_token(secret)) else {
+        if config.has_token(secret) {
+            return Some(Authorizer::unrestricted());
+        }
+        let Some(settings) = self.settings(config) else {
             return Some(Authorizer::unrestricted());
         };
         let authorize = |token: &Arc<AclEntry>| Authorizer {
@@ -469,11 +477,10 @@ impl Authorizer {
             .token
             .as_ref()
             .is_some_and(|token| token.record.local_to.as_deref() == Some(region));
-        let valid = self
-            .elsewhere
-            .as_deref()
-            .filter(|_| !is_local)
-            .unwrap_or(self);
+        let valid = match self.elsewhere.as_deref() {
+            Some(elsewhere) if !is_local => elsewhere,
+            Some(_) | None => self,
+        };
         let entries = valid.token.iter().chain(&valid.linked);
         entries
             .flat_map(|entry| &entry.record.rules)

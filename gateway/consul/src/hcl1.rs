@@ -71,9 +71,11 @@ fn to_blocks(text: &str) -> Result<String, String> {
         };
         let Some(first) = rest.chars().next() else {
             let is_complete = closers.is_empty() && labels.is_empty();
-            return is_complete
-                .then_some(blocks)
-                .ok_or_else(|| error("the text ends too early"));
+            return if is_complete {
+                Ok(blocks)
+            } else {
+                Err(error("the text ends too early"))
+            };
         };
         let mut length = 1;
         match first {

@@ -256,8 +256,10 @@ impl Import {
                     .map(|omission| format!("\n  {omission}")),
             );
         }
-        for warning in source.warnings.iter().filter(|_| pass == Pass::Inspect) {
-            text += &format!("\nWarning: {warning}.");
+        if pass == Pass::Inspect {
+            for warning in source.warnings.iter() {
+                text += &format!("\nWarning: {warning}.");
+            }
         }
         let shown = &extras[..extras.len().min(EXTRAS_SHOWN_MAX)];
         if pass == Pass::Compare && !extras.is_empty() {

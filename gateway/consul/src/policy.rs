@@ -58,7 +58,7 @@ fn collect<'a>(
         let named = Resource::NAMED.iter().find(|(name, _)| *name == stem);
         let is_list = block.body().blocks().any(|inner| inner.labels().is_empty());
         if UNNAMED.iter().any(|(name, _)| *name == word) {
-            let value = value(block).filter(|_| path.len() == 1);
+            let value = if path.len() == 1 { value(block) } else { None };
             let value =
                 value.ok_or_else(|| format!("Invalid {word} policy: write {word} = \"read\""))?;
             unnamed.insert(word, value);

@@ -89,7 +89,11 @@ impl Protocol for Consul {
     /// The catalog adds the entries of each datacenter when it learns of one.
     fn quota_ranges(&self, conf: &Conf, name: &str) -> Vec<(KeyRange, Content)> {
         let settings = conf.protocol::<ConsulSettings>();
-        let prefix = [settings.map_or(KV_PREFIX, |it| &it.kv_prefix), name].concat();
+        let prefix = [
+            settings.map_or(KV_PREFIX, |settings| &settings.kv_prefix),
+            name,
+        ]
+        .concat();
         vec![(KeyRange::prefix(prefix.as_bytes()), Content::Keys)]
     }
 
@@ -115,8 +119,11 @@ impl Protocol for Consul {
     }
 
     fn claim(&self, _: &Conf, _: &Engine, key: &[u8]) -> Option<Claim> {
-        (key.starts_with(OWN_PREFIX.as_bytes()) || key.starts_with(PREFIX.as_bytes()))
-            .then_some(Claim::Writable)
+        if key.starts_with(OWN_PREFIX.as_bytes()) || key.starts_with(PREFIX.as_bytes()) {
+            Some(Claim::Writable)
+        } else {
+            None
+        }
     }
 
     fn import(&self) -> Option<Command> {

@@ -100,7 +100,11 @@ pub(crate) fn find_live(
     let has_expired = record.lease != 0
         && !draft.exists(&keys::alive(&session.region, id))
         && (for_global_lock || !may_replace_lease(store, &session));
-    (!record.ending && !has_expired).then_some(session)
+    if !record.ending && !has_expired {
+        Some(session)
+    } else {
+        None
+    }
 }
 
 /// Increments a session's lock counter for a new lock or query. A concurrent attempt to end the session
@@ -391,9 +395,10 @@ async fn reap_once(
                 _ if has_expired => EndReason::Expired,
                 // A session that depends on nothing but its TTL keeps its locks until that ends.
                 _ if is_silent() && (record.lease == 0 || !record.node_checks.is_empty()) => {
-                    Records::of(index)
-                        .has_global_lock(&record.id)
-                        .then_some(EndReason::Invalidated)?
+                    if !Records::of(index).has_global_lock(&record.id) {
+                        return None;
+                    }
+                    EndReason::Invalidated
                 }
                 _ => return None,
             };
@@ -401,12 +406,10 @@ async fn reap_once(
         });
         due.collect::<Vec<_>>()
     };
-    for (session, reason) in store
-        .catalog
-        .read(due)
-        .into_iter()
-        .filter(|_| !store.is_cut_off())
-    {
+    for (session, reason) in store.catalog.read(due) {
+        if store.is_cut_off() {
+            continue;
+        }
         let id = session.record.id.clone();
         let delay = match (session.region == store.region, reason) {
             (false, EndReason::Invalidated) => Duration::ZERO,
@@ -457,8 +460,11 @@ fn end_reason(index: &CatalogIndex, session: &Session) -> Option<EndReason> {
     if entry.node.is_none() || checks.any(has_failed) {
         return Some(EndReason::Invalidated);
     }
-    (record.lease != 0 && Records::of(index).session_lease(&record.id).is_none())
-        .then_some(EndReason::Expired)
+    if record.lease != 0 && Records::of(index).session_lease(&record.id).is_none() {
+        Some(EndReason::Expired)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

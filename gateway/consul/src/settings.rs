@@ -242,14 +242,22 @@ fn ttl_entry(text: &str) -> Option<(String, Duration)> {
     let (service, ttl) = text.split_once('=')?;
     let service = service.trim().to_lowercase();
     let ttl = humantime::parse_duration(ttl.trim()).ok()?;
-    (!service.is_empty() && ttl.as_secs() <= 7 * 86_400).then_some((service, ttl))
+    if !service.is_empty() && ttl.as_secs() <= 7 * 86_400 {
+        Some((service, ttl))
+    } else {
+        None
+    }
 }
 
 fn domain_name() -> Parser<String> {
     string("a domain name", |text| {
         let text = text.trim_end_matches('.').to_lowercase();
         let is_label = |label: &str| label.len() <= 63 && is_word(label, "-_");
-        (text.len() <= 200 && text.split('.').all(is_label)).then_some(text)
+        if text.len() <= 200 && text.split('.').all(is_label) {
+            Some(text)
+        } else {
+            None
+        }
     })
 }
 

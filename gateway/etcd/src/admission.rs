@@ -53,7 +53,11 @@ impl ReadRequest for RangeRequest {
     /// A read at a revision depends on compactions, and on the current revision of all keys.
     fn floor(&self, floors: &Floors) -> Option<Revision> {
         let span = KeySpan::from_wire(&self.key, &self.range_end);
-        floors.of(span).filter(|_| self.revision <= 0)
+        if self.revision <= 0 {
+            floors.of(span)
+        } else {
+            None
+        }
     }
 }
 

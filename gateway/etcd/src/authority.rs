@@ -219,7 +219,10 @@ fn scan(bytes: &[u8]) -> Option<ScanResult> {
         if kind == HEADERS && flags & PRIORITY != 0 {
             fragment.start += PRIORITY_BYTES;
         }
-        fragments.push((fragment.start <= fragment.end).then_some(fragment)?);
+        if fragment.start > fragment.end {
+            return None;
+        }
+        fragments.push(fragment);
         if flags & END_HEADERS != 0 {
             return Some(ScanResult::HeaderBlock { len, fragments });
         }

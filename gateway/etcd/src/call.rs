@@ -214,9 +214,11 @@ impl<'a> Call<'a> {
 
     /// Returns the credential, in etcd's order of precedence; `None` while authentication is off.
     pub(crate) fn credential(&self) -> Option<Credential<'a>> {
-        self.engine()
-            .requires_auth()
-            .then(|| self.presented_credential())?
+        if self.engine().requires_auth() {
+            self.presented_credential()
+        } else {
+            None
+        }
     }
 
     fn presented_credential(&self) -> Option<Credential<'a>> {

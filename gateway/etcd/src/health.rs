@@ -111,12 +111,12 @@ impl Check {
 
 /// Returns the checks of a path such as `/readyz` or `/readyz/non_learner`.
 pub(crate) fn checks_at(path: &str) -> Option<Checks> {
-    let one = |checks: Checks, name| checks.chunks(1).find(|check| check[0].0 == name);
+    let only = |checks: Checks, name| checks.chunks(1).find(|check| check[0].0 == name);
     match path.rsplit_once('/')? {
         ("", "livez") => Some(LIVEZ),
         ("", "readyz") => Some(READYZ),
-        ("/livez", name) => one(LIVEZ, name),
-        ("/readyz", name) => one(READYZ, name),
+        ("/livez", name) => only(LIVEZ, name),
+        ("/readyz", name) => only(READYZ, name),
         _ => None,
     }
 }

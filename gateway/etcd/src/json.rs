@@ -93,7 +93,11 @@ pub(crate) async fn serve(
     // Drop the unread body, so that it is not buffered while a health check waits.
     drop(body);
     let query = parts.uri.query().unwrap_or_default();
-    let checks = health::checks_at(path).filter(|_| dialect.has_livez());
+    let checks = if dialect.has_livez() {
+        health::checks_at(path)
+    } else {
+        None
+    };
     match (path, checks, &connection.frontend.api.metrics) {
         ("/version" | "/health", ..) | (_, Some(_), _) if parts.method != http::Method::GET => {
             let response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");

@@ -30,7 +30,11 @@ impl Protocol for Etcd {
     }
 
     fn open(&self, conf: &Conf) -> Result<Option<Opened>> {
-        let Some(etcd) = conf.gateway.as_ref().and_then(|it| it.etcd.clone()) else {
+        let Some(etcd) = conf
+            .gateway
+            .as_ref()
+            .and_then(|gateway| gateway.etcd.clone())
+        else {
             return Ok(None);
         };
         let mut port = port::open(&etcd.port, tls::Protocol::Http)?;

@@ -109,10 +109,7 @@ async fn run(call: &Call<'_>, request: &TxnRequest) -> Result<(Reply, TxnRespons
         if !assumed.is_empty() {
             let mut results = response.responses.into_iter().filter_map(|op| op.response);
             if !response.succeeded {
-                empty = assumed
-                    .into_keys()
-                    .filter(|_| matches!(results.next(), Some(Response::ResponseRange(range)) if range.count == 0))
-                    .collect();
+                empty = assumed.into_keys().zip(results).filter(|(_, result)| matches!(result, Response::ResponseRange(range) if range.count == 0)).map(|(range, _)| range).collect();
                 continue;
             }
             let Some(Response::ResponseTxn(inner)) = results.next() else {

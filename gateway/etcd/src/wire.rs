@@ -181,7 +181,11 @@ impl EventEncoder<'_> {
     }
 
     fn event_bytes(&self, event: &Event) -> usize {
-        let previous = event.previous.as_ref().filter(|_| self.prev_kv);
+        let previous = if self.prev_kv {
+            event.previous.as_ref()
+        } else {
+            None
+        };
         usize::from(event.record.is_tombstone()) * FLAG_BYTES
             + slice_bytes(event.record.encoded().len())
             + previous.map_or(0, |record| slice_bytes(record.encoded().len()))
@@ -192,7 +196,9 @@ impl EventEncoder<'_> {
         encode_varint(self.event_bytes(event) as u64, out);
         put_number(out, EVENT_TYPE, event.record.is_tombstone().into());
         put_slice(out, EVENT_KV, event.record.encoded());
-        if let Some(record) = event.previous.as_ref().filter(|_| self.prev_kv) {
+        if self.prev_kv
+            && let Some(record) = &event.previous
+        {
             put_slice(out, EVENT_PREV_KV, record.encoded());
         }
     }

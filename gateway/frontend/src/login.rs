@@ -22,9 +22,12 @@ pub fn builtin_frontend_login(conf: &Conf) -> Option<Login> {
 
 /// The login of frontends without one of their own. They share it, so the clients of an open port must not get it by accident.
 pub fn default_frontend_login(conf: &Conf) -> Option<Login> {
-    builtin_frontend_login(conf).filter(|_| {
-        !conf
-            .protocols()
-            .any(|protocol| protocol.is_open(conf.acl()))
-    })
+    let is_open = conf
+        .protocols()
+        .any(|protocol| protocol.is_open(conf.acl()));
+    if is_open {
+        None
+    } else {
+        builtin_frontend_login(conf)
+    }
 }

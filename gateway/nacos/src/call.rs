@@ -168,7 +168,7 @@ impl Grant {
     fn allows(&self, region: &str, resource: Resource, name: &str, access: Access) -> bool {
         self.0
             .as_ref()
-            .is_none_or(|it| it.allows(region, resource, name, access))
+            .is_none_or(|rights| rights.allows(region, resource, name, access))
     }
 
     pub(crate) fn may_read_service(&self, region: &str, in_catalog: &str) -> bool {
@@ -353,7 +353,7 @@ impl<'a> Call<'a> {
         engine.acknowledge(revision, None).await;
         let mut unapplied = self.client.unapplied.lock();
         if engine.revision() < revision
-            && unapplied.is_none_or(|it| engine.surviving_revision(it) < revision)
+            && unapplied.is_none_or(|position| engine.surviving_revision(position) < revision)
         {
             *unapplied = Some(Position {
                 epoch: engine.epoch(),
@@ -375,7 +375,7 @@ impl<'a> Call<'a> {
     fn author(&self) -> Author {
         let rights = self.grant.get().and_then(|grant| grant.0.as_ref());
         Author::new(
-            rights.map_or("", |it| it.user()),
+            rights.map_or("", |rights| rights.user()),
             Some(self.client.address()),
             &self.store.region,
             "nacos",

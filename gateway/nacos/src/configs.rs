@@ -228,8 +228,14 @@ impl Audience {
             addresses.any(|address| address.trim() == self.address)
         });
         let has_tag = wanted == Variant::Main && !self.tag.is_empty();
-        beta.or_else(|| has_tag.then(|| read(Variant::Tag(&self.tag)))?)
-            .or_else(|| read(wanted))
+        beta.or_else(|| {
+            if has_tag {
+                read(Variant::Tag(&self.tag))
+            } else {
+                None
+            }
+        })
+        .or_else(|| read(wanted))
     }
 }
 
@@ -403,7 +409,7 @@ impl Listener {
     fn advance(&mut self, view: &View) -> bool {
         let found = self.audience.select(view, &self.name, Variant::Main);
         let (md5, revision) = found
-            .map(|(it, _)| (it.header.md5, it.revision))
+            .map(|(config, _)| (config.header.md5, config.revision))
             .unwrap_or_default();
         let has_changed = md5 != self.md5 || Some(revision) != self.revision;
         self.md5 = md5;
@@ -421,12 +427,12 @@ impl Listener {
             let view = Box::pin(client.view()).await;
             let is_allowed = client
                 .grant(&self.token)
-                .is_ok_and(|it| it.may_read_config(&store.region, self.name.path()));
-            match view
-                .ok()
-                .filter(|_| is_allowed)
-                .map(|view| self.advance(&view))
-            {
+                .is_ok_and(|grant| grant.may_read_config(&store.region, self.name.path()));
+            let outcome = match view {
+                Ok(view) if is_allowed => Some(self.advance(&view)),
+                Ok(_) | Err(_) => None,
+            };
+            match outcome {
                 Some(true) => return,
                 Some(false) => {
                     let listeners = &client.gateway.listeners;

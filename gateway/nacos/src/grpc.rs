@@ -101,11 +101,15 @@ fn handle(
     // A web page cannot send this content type without asking first.
     let is_grpc = headers
         .get(header::CONTENT_TYPE)
-        .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let path = [REQUEST_PATH, STREAM_PATH]
         .into_iter()
         .find(|known| *known == request.uri().path());
-    let path = path.filter(|_| is_grpc && !headers.contains_key(HEALTH_CHECK_HEADER));
+    let path = if is_grpc && !headers.contains_key(HEALTH_CHECK_HEADER) {
+        path
+    } else {
+        None
+    };
     let body = request.into_body();
     async move {
         respond(match path {
@@ -141,7 +145,7 @@ async fn unary(session: &Session, mut body: Incoming) -> bytes::Bytes {
         Err(error) => return requests::failure(None, &error),
     };
     let method = Method::find(&message.metadata.kind);
-    let action = method.map_or("unknown", |it| it.request);
+    let action = method.map_or("unknown", |method| method.request);
     let call = Call::new(
         &session.client,
         action,

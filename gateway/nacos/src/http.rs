@@ -208,7 +208,7 @@ async fn execute(
     route: Result<&Route>,
     request: &Request,
 ) -> Result<Response> {
-    let name = route.as_ref().map_or("unknown", |it| it.name);
+    let name = route.as_ref().map_or("unknown", |route| route.name);
     // Some clients never log in, and send their password with each request.
     let token = match request.token() {
         "" if name == PROMETHEUS => &access_token(&request.basic_or_own_password()),

@@ -174,8 +174,11 @@ impl Import {
             }
             counts.new += usize::from(old.is_none());
             counts.different += usize::from(old.is_some());
-            let field =
-                old.and_then(|old| fields.keys().find(|it| old.get(*it) != fields.get(*it)));
+            let field = old.and_then(|old| {
+                fields
+                    .keys()
+                    .find(|field| old.get(*field) != fields.get(*field))
+            });
             let problem = match field {
                 None if is_copied => Some("the gateway lacks it".to_owned()),
                 Some(field) if is_copied => Some(format!("its {field} differs")),
@@ -186,10 +189,10 @@ impl Import {
             };
             problem
                 .into_iter()
-                .for_each(|it| progress.problem(&format!("{name}: {it}")));
+                .for_each(|problem| progress.problem(&format!("{name}: {problem}")));
             if fields
                 .get("content")
-                .is_some_and(|it| it.len() > CONTENT_BYTES_USUAL_MAX)
+                .is_some_and(|content| content.len() > CONTENT_BYTES_USUAL_MAX)
             {
                 warnings.push(format!(
                     "{name} is larger than the 1.5 MiB that etcd accepts by default"
@@ -223,7 +226,11 @@ impl Import {
             .count();
         if !is_copied {
             text += "\nNot copied: ephemeral instances, which register themselves; users; the history and tagged variants of configs.";
-            text.extend(warnings.iter().map(|it| format!("\nWarning: {it}.")));
+            text.extend(
+                warnings
+                    .iter()
+                    .map(|warning| format!("\nWarning: {warning}.")),
+            );
         } else if extras > 0 {
             text += &format!("\nOnly at the gateway, and kept: {extras}");
         }
@@ -249,5 +256,5 @@ fn invalid_name(kind: Kind, fields: &Fields) -> Option<String> {
             ServiceName::new(&fields["namespaceId"], "", &fields["serviceName"]).err()
         }
     };
-    error.map(|it| it.message)
+    error.map(|error| error.message)
 }

@@ -54,8 +54,8 @@ impl Lifetime {
     /// Returns `None` for an instance of another protocol.
     pub(crate) fn of(record: &ServiceRecord) -> Option<Self> {
         Some(match record.announcement.as_deref()? {
-            it if it.owner.is_empty() => Self::Persistent,
-            it if it.timeouts.is_some() => Self::Heartbeats,
+            announcement if announcement.owner.is_empty() => Self::Persistent,
+            announcement if announcement.timeouts.is_some() => Self::Heartbeats,
             _ => Self::Connection,
         })
     }
@@ -84,13 +84,13 @@ impl Instance {
     /// Returns the weight within Nacos' bounds, if it has one.
     pub(crate) fn weight(&self) -> Result<Option<f64>> {
         ensure!(
-            self.weight.is_none_or(|it| it >= 0.0),
+            self.weight.is_none_or(|weight| weight >= 0.0),
             Invalid,
             "weight must be from 0 to {WEIGHT_MAX}"
         );
-        Ok(self.weight.map(|it| {
-            if it > 0.0 {
-                it.clamp(WEIGHT_MIN, WEIGHT_MAX)
+        Ok(self.weight.map(|weight| {
+            if weight > 0.0 {
+                weight.clamp(WEIGHT_MIN, WEIGHT_MAX)
             } else {
                 0.0
             }

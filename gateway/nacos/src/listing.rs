@@ -94,11 +94,11 @@ impl Host {
         let mut probes = instance
             .checks
             .iter()
-            .filter(|it| own.is_none() || it.record.name != AVAILABILITY);
-        let is_healthy = own.is_none_or(|it| !it.is_unhealthy)
-            && probes.all(|it| it.record.status != Status::Critical);
-        let is_enabled = own.is_none_or(|it| !it.is_disabled)
-            && !instance.checks.iter().any(|it| it.is_maintenance());
+            .filter(|check| own.is_none() || check.record.name != AVAILABILITY);
+        let is_healthy = own.is_none_or(|overrides| !overrides.is_unhealthy)
+            && probes.all(|check| check.record.status != Status::Critical);
+        let is_enabled = own.is_none_or(|overrides| !overrides.is_disabled)
+            && !instance.checks.iter().any(|check| check.is_maintenance());
         let weights = service.weights();
         let weight = if instance.status == Status::Warning {
             weights.warning
@@ -107,8 +107,10 @@ impl Host {
         };
         let port = u16::try_from(record.port).unwrap_or(0);
         let name = ServiceName::from_catalog(&record.service)
-            .map_or_else(|| record.service.clone(), |it| it.long());
-        let label = own.map(|it| it.label.clone()).filter(|it| !it.is_empty());
+            .map_or_else(|| record.service.clone(), |name| name.long());
+        let label = own
+            .map(|overrides| overrides.label.clone())
+            .filter(|label| !label.is_empty());
         let mut metadata = record.meta.clone();
         if service.region != local_region {
             metadata.extend([(REGION_KEY.to_owned(), service.region.clone())]);
@@ -119,9 +121,9 @@ impl Host {
             "ip": instance.address(),
             "port": port,
             "clusterName": cluster,
-            "weight": own.map_or(weight as f64, |it| it.weight),
+            "weight": own.map_or(weight as f64, |overrides| overrides.weight),
             "enabled": is_enabled,
-            "ephemeral": Lifetime::of(record).is_some_and(|it| it != Lifetime::Persistent),
+            "ephemeral": Lifetime::of(record).is_some_and(|lifetime| lifetime != Lifetime::Persistent),
             "instanceHeartBeatInterval": instance::heartbeat_interval_ms(&metadata),
             "instanceHeartBeatTimeOut": timeouts.unhealthy_ms,
             "ipDeleteTimeout": timeouts.removal_ms,
@@ -143,7 +145,7 @@ fn cluster_of(service: &Service) -> &str {
         None => service.record.meta.get(CLUSTER_KEY),
     };
     cluster
-        .and_then(|it| names::cluster(it).ok())
+        .and_then(|name| names::cluster(name).ok())
         .unwrap_or(DEFAULT_CLUSTER)
 }
 
@@ -200,9 +202,9 @@ impl Selection {
     pub(crate) fn registered(&self, store: &Store) -> Listing {
         let name = &self.service.in_catalog;
         let (all, _) = store.read_local_region(|region| region.instances(name));
-        let own = all
-            .iter()
-            .filter(|it| it.service.record.service == *name && self.has_cluster(&it.service));
+        let own = all.iter().filter(|instance| {
+            instance.service.record.service == *name && self.has_cluster(&instance.service)
+        });
         Listing {
             instances: own.cloned().collect(),
             ..Listing::default()
@@ -210,7 +212,11 @@ impl Selection {
     }
 
     fn has_cluster(&self, service: &Service) -> bool {
-        self.clusters.is_empty() || self.clusters.split(',').any(|it| it == cluster_of(service))
+        self.clusters.is_empty()
+            || self
+                .clusters
+                .split(',')
+                .any(|cluster| cluster == cluster_of(service))
     }
 
     fn query(&self, store: &Store) -> Option<ResolvedQuery> {
@@ -237,23 +243,27 @@ impl Selection {
         listing.time_ms = time_ms;
         listing
             .instances
-            .retain(|it| Host::of(store, it).is_enabled);
-        let is_healthy = |it: &Arc<Instance>| Host::of(store, it).is_healthy;
+            .retain(|instance| Host::of(store, instance).is_enabled);
+        let is_healthy = |instance: &Arc<Instance>| Host::of(store, instance).is_healthy;
         let isolation = &client.owners().isolation;
-        let is_confirmed = |it: &Arc<Instance>| !isolation.is_unconfirmed(&it.service);
+        let is_confirmed = |instance: &Arc<Instance>| !isolation.is_unconfirmed(&instance.service);
         // An instance that may be dead is better than none.
         if isolation.is_active()
             && listing
                 .instances
                 .iter()
-                .any(|it| is_healthy(it) && is_confirmed(it))
+                .any(|instance| is_healthy(instance) && is_confirmed(instance))
         {
             listing.instances.retain(is_confirmed);
         }
         if let Some(settings) = ServiceSettings::read(view, &self.service)
             && !listing.instances.is_empty()
         {
-            let healthy = listing.instances.iter().filter(|it| is_healthy(it)).count();
+            let healthy = listing
+                .instances
+                .iter()
+                .filter(|instance| is_healthy(instance))
+                .count();
             listing.is_protected =
                 healthy as f64 / listing.instances.len() as f64 <= settings.protect_threshold;
         }
@@ -292,7 +302,9 @@ impl Selection {
             || query.prepared.definition.meridian.merge;
 
         // A query shuffles them, which would look like a change.
-        result.instances.sort_by_key(|it| Host::of(store, it).hash);
+        result
+            .instances
+            .sort_by_key(|instance| Host::of(store, instance).hash);
         Listing {
             instances: result.instances,
             is_remote,
@@ -306,14 +318,17 @@ impl Listing {
     pub(crate) fn bytes(&self, store: &Store) -> usize {
         self.instances
             .iter()
-            .map(|it| Host::of(store, it).start.len() + 96)
+            .map(|instance| Host::of(store, instance).start.len() + 96)
             .sum::<usize>()
             + 512
     }
 
     fn digest(&self, store: &Store) -> u64 {
-        let hosts = self.instances.iter().map(|it| Host::of(store, it));
-        let hashes = hosts.map(|it| it.hash.rotate_left(it.is_healthy.into()));
+        let hosts = self
+            .instances
+            .iter()
+            .map(|instance| Host::of(store, instance));
+        let hashes = hosts.map(|host| host.hash.rotate_left(host.is_healthy.into()));
         hashes.fold(self.is_protected.into(), |sum: u64, hash| {
             sum.rotate_left(5).wrapping_add(hash)
         })
@@ -324,7 +339,11 @@ impl Listing {
         let name = to_json(&service.long());
         out.reserve(self.bytes(store));
         out.push(b'[');
-        for host in self.instances.iter().map(|it| Host::of(store, it)) {
+        for host in self
+            .instances
+            .iter()
+            .map(|instance| Host::of(store, instance))
+        {
             out.extend_from_slice(&host.start);
             out.extend_from_slice(br#","serviceName":"#);
             out.extend_from_slice(&name);
@@ -412,19 +431,19 @@ impl Subscriber {
                     let regions = lookup::candidate_regions(&store.regions, query, &store.region);
                     store.catalog.waiter(
                         regions
-                            .map(|it| instances(&it, &query.service().service))
+                            .map(|region| instances(&region, &query.service().service))
                             .collect::<Vec<_>>(),
                     )
                 });
                 let grant = client
                     .grant(&self.token)
                     .ok()
-                    .filter(|it| it.may_read_service(&store.region, &service.in_catalog));
+                    .filter(|grant| grant.may_read_service(&store.region, &service.in_catalog));
                 let listing = view.ok().zip(grant).map(|(view, grant)| {
                     self.selection
                         .evaluate(client, &view, &grant, query.as_ref())
                 });
-                let polls = listing.as_ref().is_none_or(|it| it.is_remote);
+                let polls = listing.as_ref().is_none_or(|listing| listing.is_remote);
                 if let Some(listing) = listing
                     && self.digest.replace(listing.digest(store)) != self.digest
                 {
@@ -438,7 +457,7 @@ impl Subscriber {
             };
             tokio::select! {
                 () = own.changed() => {}
-                Some(()) = OptionFuture::from(others.as_ref().map(|it| it.changed())) => {}
+                Some(()) = OptionFuture::from(others.as_ref().map(|waiter| waiter.changed())) => {}
                 () = tokio::time::sleep(RECHECK_INTERVAL), if polls => {}
             }
         }
@@ -456,7 +475,7 @@ pub(crate) async fn services(
         region
             .services
             .values()
-            .map(|it| it.instances.clone())
+            .map(|service| service.instances.clone())
             .collect()
     });
     let mut found = BTreeSet::new();
@@ -465,10 +484,10 @@ pub(crate) async fn services(
             instances.chunk_by(|a, b| a.service.record.service == b.service.record.service);
         let names = spellings
             .map(|same| &same[0].service.record)
-            .filter(|it| it.id != GATEWAYS);
+            .filter(|record| record.id != GATEWAYS);
         found.extend(
             names
-                .filter_map(|it| ServiceName::from_catalog(&it.service))
+                .filter_map(|record| ServiceName::from_catalog(&record.service))
                 .filter(&is_wanted),
         );
     }
@@ -478,7 +497,7 @@ pub(crate) async fn services(
     let grant = call.grant()?;
     Ok(found
         .into_iter()
-        .filter(|it| grant.may_read_service(&call.store.region, &it.in_catalog))
+        .filter(|service| grant.may_read_service(&call.store.region, &service.in_catalog))
         .collect())
 }
 
@@ -491,8 +510,14 @@ pub(crate) async fn service_names(
 ) -> Result<(usize, Vec<String>)> {
     let namespace = names::namespace(namespace)?;
     let group = names::group(group)?;
-    let all = services(call, |it| it.namespace == namespace && it.group == group).await?;
-    Ok((all.len(), page.of(all).map(|it| it.name).collect()))
+    let all = services(call, |service| {
+        service.namespace == namespace && service.group == group
+    })
+    .await?;
+    Ok((
+        all.len(),
+        page.of(all).map(|service| service.name).collect(),
+    ))
 }
 
 /// A part of a list. The first has the number 1.

@@ -122,7 +122,7 @@ impl ConfigName {
             Some((path, "beta")) => (path, Variant::Beta),
             Some((path, rest)) => (
                 path,
-                Variant::of_tag(rest.strip_prefix("tag=").filter(|it| !it.is_empty())?).ok()?,
+                Variant::of_tag(rest.strip_prefix("tag=").filter(|tag| !tag.is_empty())?).ok()?,
             ),
         };
         let [namespace, group, data_id] = three_parts(path);

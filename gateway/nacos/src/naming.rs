@@ -77,9 +77,9 @@ async fn prepare(
     }
     let existing = call.store.read_local_region(|region| {
         let (all, _) = region.instances(&service.in_catalog);
-        let records = all.iter().map(|it| &it.service.record);
+        let records = all.iter().map(|instance| &instance.service.record);
         records
-            .filter(|it| it.service == service.in_catalog)
+            .filter(|record| record.service == service.in_catalog)
             .find_map(Lifetime::of)
     });
     let kind = |lifetime| {
@@ -186,7 +186,7 @@ pub(crate) async fn register_persistent(
         // A repeated registration keeps the last result.
         let stored = draft
             .get_json::<CheckRecord>(&key)
-            .filter(|it| it.definition == probe.definition && it.service_id == record.id);
+            .filter(|check| check.definition == probe.definition && check.service_id == record.id);
         draft.put_json(key.clone(), stored.as_ref().unwrap_or(&probe));
         Ok(())
     };
@@ -239,10 +239,11 @@ pub(crate) async fn heartbeat(
     let found = call
         .store
         .read_local_region(|region| region.node(&node_of(&id)).service(&id).cloned());
-    let found = found.filter(|it| Lifetime::of(&it.record) == Some(Lifetime::Heartbeats));
+    let found =
+        found.filter(|registered| Lifetime::of(&registered.record) == Some(Lifetime::Heartbeats));
     let mut record = found
         .as_ref()
-        .map(|it| it.record.clone())
+        .map(|registered| registered.record.clone())
         .unwrap_or_default();
     if let Some(own) = &mut record.announcement
         && (own.is_unhealthy || own.owner != call.store.name)
@@ -279,7 +280,7 @@ pub(crate) async fn update(
         let stored = (0..PER_ADDRESS_MAX)
             .map_while(|n| draft.get_json::<ServiceRecord>(&owners.key(&numbered(&id, n))));
         let records: Vec<_> = stored
-            .filter(|it| it.service == service.in_catalog && it.announcement.is_some())
+            .filter(|record| record.service == service.in_catalog && record.announcement.is_some())
             .collect();
         ensure!(
             !records.is_empty(),
@@ -288,11 +289,11 @@ pub(crate) async fn update(
             service.long(),
             call.store.region
         );
-        for mut check in records.iter().map(|it| it.check(OVERRIDES)) {
+        for mut check in records.iter().map(|record| record.check(OVERRIDES)) {
             let key = call.store.node(&check.node).check_key(&check.check_id);
             let old = draft
                 .get_json::<CheckRecord>(&key)
-                .and_then(|it| it.overrides)
+                .and_then(|stored| stored.overrides)
                 .unwrap_or_default();
             check.overrides = Some(Box::new(Overrides {
                 weight: update.weight()?.or(old.weight),

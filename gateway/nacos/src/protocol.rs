@@ -137,8 +137,10 @@ impl Protocol for Nacos {
 
 fn open(conf: &Conf, settings: &Settings) -> Result<Opened> {
     let mut bound = bind(settings);
-    for _ in (1..BIND_ATTEMPTS).filter(|_| settings.port.listen.port() == 0) {
-        bound = bound.or_else(|_| bind(settings));
+    if settings.port.listen.port() == 0 {
+        for _ in 1..BIND_ATTEMPTS {
+            bound = bound.or_else(|_| bind(settings));
+        }
     }
     let (mut main, second) = bound?;
     // DNS rebinding gains nothing where every request needs a password.
@@ -229,8 +231,8 @@ impl Frontend for Running {
             (is_exposed, TOKENS_EXPOSED),
         ];
         let replica = store.engine.replica();
-        let configs = replica.map_or(0, |it| {
-            meridian_catalog::keys::count(&it, CONFIGS.as_bytes())
+        let configs = replica.map_or(0, |keyspace| {
+            meridian_catalog::keys::count(&keyspace, CONFIGS.as_bytes())
         });
         FrontendStatus {
             problem: problems

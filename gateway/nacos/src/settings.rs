@@ -50,7 +50,10 @@ impl ProtocolSettings for Settings {
     }
 
     fn other_listeners(&self) -> Vec<Listener> {
-        let address = grpc_address(self.port.listen).filter(|_| self.port.listen.port() != 0);
+        let address = match self.port.listen.port() {
+            0 => None,
+            _ => grpc_address(self.port.listen),
+        };
         vec![Listener::new(GRPC_KEY, address, None)]
     }
 

@@ -86,7 +86,7 @@ impl Message {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let payload = Payload::decode(bytes)
             .ok()
-            .filter(|it| it.metadata.len() <= METADATA_BYTES_MAX)?;
+            .filter(|payload| payload.metadata.len() <= METADATA_BYTES_MAX)?;
         Some(Self {
             metadata: Metadata::decode(payload.metadata).ok()?,
             json: payload.body.unwrap_or_default().value,
@@ -110,9 +110,9 @@ impl Message {
     /// Returns a header, or else an empty string.
     pub(crate) fn header(&self, name: &str) -> &str {
         let mut headers = self.metadata.headers.iter();
-        let found = headers.find(|it| it.name.eq_ignore_ascii_case(name.as_bytes()));
+        let found = headers.find(|header| header.name.eq_ignore_ascii_case(name.as_bytes()));
         found
-            .and_then(|it| str::from_utf8(&it.value).ok())
+            .and_then(|header| str::from_utf8(&header.value).ok())
             .unwrap_or_default()
     }
 
@@ -133,7 +133,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result
         );
         let problem = tracked
             .err()
-            .map_or_else(|| error.to_string(), |it| it.to_string());
+            .map_or_else(|| error.to_string(), |tracked| tracked.to_string());
         Kind::Unreadable.because(format!("{what} is malformed: {problem}"))
     })
 }

@@ -35,7 +35,7 @@ pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> R
     let grants =
         |entry: &Acl| entry.permissions & permissions != 0 && matches(&entry.identity, identities);
     let allowed = *acl == *OPEN || is_superuser(identities) || entries(acl).iter().any(grants);
-    allowed.then_some(()).ok_or(Error::NoAuth)
+    if allowed { Ok(()) } else { Err(Error::NoAuth) }
 }
 
 fn entries(acl: &Bytes) -> Vec<Acl> {

@@ -402,7 +402,11 @@ fn requests(
             let sequence = new.node.sequence;
             let node = |flags| NewNode {
                 path: path.clone(),
-                data: new.data.clone().filter(|_| sequence == 0),
+                data: if sequence == 0 {
+                    new.data.clone()
+                } else {
+                    None
+                },
                 acl: new.acl_entries(),
                 flags,
             };

@@ -487,7 +487,10 @@ fn is_divisible(key: &str) -> bool {
 
 /// Returns what an undo record keeps of a key. Commands never read data.
 fn undo_value(key: &str, record: Option<&Record>) -> Option<Bytes> {
-    let value = value_of(record.filter(|_| !key.starts_with(DATA))?);
+    if key.starts_with(DATA) {
+        return None;
+    }
+    let value = value_of(record?);
     Some(value.slice(..value.len().min(UNDO_VALUE_BYTES_MAX)))
 }
 

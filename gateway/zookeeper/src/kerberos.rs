@@ -64,9 +64,10 @@ impl<'a> Der<'a> {
     }
 
     fn inside(self, tag: u8) -> Option<Self> {
-        self.content()
-            .filter(|_| self.0.first() == Some(&tag))
-            .map(Self)
+        if self.0.first() != Some(&tag) {
+            return None;
+        }
+        self.content().map(Self)
     }
 
     fn field(self, number: u8) -> Option<Self> {
@@ -267,7 +268,9 @@ pub(crate) struct ReplayCache {
 impl ReplayCache {
     fn insert(&mut self, id: [u8; 16]) -> bool {
         let is_new = self.seen.insert(id);
-        self.order.extend(is_new.then_some(id));
+        if is_new {
+            self.order.push_back(id);
+        }
         if self.order.len() > REPLAYS_MAX
             && let Some(oldest) = self.order.pop_front()
         {
@@ -325,8 +328,9 @@ impl Acceptor {
         let validity = ticket.time(6).or(ticket.time(5))? - CLOCK_SKEW_SECONDS
             ..=ticket.time(7)? + CLOCK_SKEW_SECONDS;
         let is_checked = flags & TRANSIT_CHECKED != 0 || ticket.field(4)?.bytes(1)?.is_empty();
-        (validity.contains(&now) && is_checked && flags & (INVALID | ANONYMOUS) == 0)
-            .then_some(())?;
+        if !(validity.contains(&now) && is_checked && flags & (INVALID | ANONYMOUS) == 0) {
+            return None;
+        }
 
         *reason = "the authenticator does not match the ticket, or its keys are not of an aes-cts-hmac-sha1-96 type";
         let session_key = Key::decode(ticket.field(1)?)?;
@@ -339,11 +343,13 @@ impl Acceptor {
 
         *reason = "the client's clock is more than 5 minutes off, or the token was used before";
         let is_recent = (proof.time(5)? - now).abs() <= CLOCK_SKEW_SECONDS;
-        (is_recent
+        if !(is_recent
             && replays
                 .lock()
                 .insert(*sealed_proof.bytes(2)?.first_chunk()?))
-        .then_some(())?;
+        {
+            return None;
+        }
 
         let sequence = proof.number(7).unwrap_or(0);
         let mut offer = key.sign(SERVER_SEAL, sequence.into(), &NO_SECURITY_LAYER);
@@ -407,7 +413,10 @@ pub(crate) fn initiate(mut cache: Bytes) -> Option<(Key, Vec<u8>)> {
     };
     let version = input.try_get_u16().ok()?;
     let header_bytes = input.try_get_u16().ok()?;
-    take(input, header_bytes.into()).filter(|_| version == 0x0504)?;
+    if version != 0x0504 {
+        return None;
+    }
+    take(input, header_bytes.into())?;
     principal(input)?;
     let mut newest = None;
     while !input.is_empty() {
@@ -422,7 +431,9 @@ pub(crate) fn initiate(mut cache: Bytes) -> Option<(Key, Vec<u8>)> {
             }
         }
         let (ticket, _second): (Bytes, Bytes) = decode(input).ok()?;
-        if let Some(key) = key.filter(|_| service[1] != "krbtgt") {
+        if let Some(key) = key
+            && service[1] != "krbtgt"
+        {
             newest = Some((client, key, ticket));
         }
     }

@@ -129,7 +129,10 @@ fn or_root(path: &str) -> &str {
 }
 
 pub(crate) fn parent_of(path: &str) -> Result<&str, Error> {
-    let split = path.rsplit_once('/').filter(|_| !path.contains('\0'));
+    if path.contains('\0') {
+        return Err(Error::BadArguments);
+    }
+    let split = path.rsplit_once('/');
     Ok(or_root(split.ok_or(Error::BadArguments)?.0))
 }
 
@@ -143,5 +146,9 @@ pub(crate) fn validate_path(path: &str) -> Result<(), Error> {
             || path[1..]
                 .split('/')
                 .all(|name| !matches!(name, "" | "." | "..")));
-    valid.then_some(()).ok_or(Error::BadArguments)
+    if valid {
+        Ok(())
+    } else {
+        Err(Error::BadArguments)
+    }
 }

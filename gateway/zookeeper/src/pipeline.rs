@@ -423,7 +423,9 @@ impl<'a> Pipeline<'a> {
         } else if identities.len() >= IDENTITIES_MAX || identity.id.len() > IDENTITY_BYTES_MAX {
             return Err(Error::AuthFailed);
         }
-        identities.extend(is_superuser.then(|| Identity::new(acl::SUPERUSER, "")));
+        if is_superuser {
+            identities.push(Identity::new(acl::SUPERUSER, ""));
+        }
         identities.push(identity);
         Ok(())
     }

@@ -65,7 +65,7 @@ impl Protocol for ZooKeeper {
         };
         let is_node_user = operators_login(conf)
             .is_some_and(|node| login(conf, settings).is_none_or(|own| own.user == node.user));
-        let sasl = settings.sasl.clone().and_then(|it| Sasl::new(it).err());
+        let sasl = settings.sasl.clone().and_then(|sasl| Sasl::new(sasl).err());
         let problems = [
             sasl.map(|error| format!("gateway.zookeeper.sasl: {error}")),
             is_node_user.then(|| "gateway.zookeeper.user: ZooKeeper clients must not act as home.user; set a separate etcd user".to_owned()),
@@ -79,7 +79,9 @@ impl Protocol for ZooKeeper {
     }
 
     fn quota_ranges(&self, conf: &Conf, name: &str) -> Vec<(KeyRange, Content)> {
-        let prefix = conf.protocol::<Settings>().map_or(PREFIX, |it| &it.prefix);
+        let prefix = conf
+            .protocol::<Settings>()
+            .map_or(PREFIX, |settings| &settings.prefix);
         quota::ranges(prefix, &format!("/{name}"))
     }
 
@@ -99,7 +101,7 @@ impl Protocol for ZooKeeper {
     fn claim(&self, conf: &Conf, engine: &Engine, key: &[u8]) -> Option<Claim> {
         let is_own = conf
             .protocol::<Settings>()
-            .is_some_and(|it| key.starts_with(it.prefix.as_bytes()));
+            .is_some_and(|settings| key.starts_with(settings.prefix.as_bytes()));
         let has = |prefix: &[u8], name: &[u8]| {
             let key = [prefix, name].concat();
             engine
@@ -111,7 +113,11 @@ impl Protocol for ZooKeeper {
         let is_other =
             ends.any(|end| has(&key[..=end], b"checkpoint") && has(&key[..=end], b"nodes"));
         let reason = "belongs to the ZooKeeper tree; use --zookeeper";
-        (is_own || is_other).then_some(Claim::Protected(reason))
+        if is_own || is_other {
+            Some(Claim::Protected(reason))
+        } else {
+            None
+        }
     }
 
     fn import(&self) -> Option<Command> {

@@ -269,9 +269,11 @@ impl Client {
             .await?;
         let is_proven =
             Directives::parse(&reply).is_some_and(|reply| reply.get("rspauth") == proof(""));
-        is_proven
-            .then_some(())
-            .ok_or_else(|| io::Error::other("the server rejected the login"))
+        if is_proven {
+            Ok(())
+        } else {
+            Err(io::Error::other("the server rejected the login"))
+        }
     }
 
     /// Logs in with the newest service ticket in the contents of a Kerberos credential cache.

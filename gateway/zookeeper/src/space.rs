@@ -97,7 +97,11 @@ impl Space for Znodes {
                 let is_lock = LOCK_NAMES
                     .iter()
                     .any(|name| format!("-{start}").ends_with(name));
-                digits.parse::<i64>().ok().filter(|_| is_lock)
+                if is_lock {
+                    digits.parse::<i64>().ok()
+                } else {
+                    None
+                }
             });
         Some(Ownership {
             owner: format!("session {session:#x}"),

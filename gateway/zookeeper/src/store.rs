@@ -55,7 +55,11 @@ pub(crate) fn parse_id(name: &str) -> Option<i64> {
         && name
             .bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    i64::from_str_radix(name, 16).ok().filter(|_| is_canonical)
+    if is_canonical {
+        i64::from_str_radix(name, 16).ok()
+    } else {
+        None
+    }
 }
 
 /// Returns a record's value without copying it.

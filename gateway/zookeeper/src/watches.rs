@@ -94,8 +94,11 @@ impl AncestorFilter {
     fn candidates<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = (&'a str, WatchKinds)> {
         let path = event.path.as_str();
         let kinds = triggered_kinds(event.kind);
-        let ancestors =
-            (kinds & RECURSIVE != 0 && !self.counts.is_empty()).then(|| self.hashes(path));
+        let ancestors = if kinds & RECURSIVE != 0 && !self.counts.is_empty() {
+            Some(self.hashes(path))
+        } else {
+            None
+        };
         let watched = ancestors
             .into_iter()
             .flatten()

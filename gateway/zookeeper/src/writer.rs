@@ -190,7 +190,11 @@ impl Writer {
     /// Returns why writes fail, if one has failed recently and none has succeeded since.
     pub(crate) fn recent_error(&self) -> Option<String> {
         let (error, logged) = self.last_failure.lock().clone();
-        error.filter(|_| logged.is_some_and(|time| time.elapsed() < 2 * WARNING_INTERVAL))
+        if logged.is_some_and(|time| time.elapsed() < 2 * WARNING_INTERVAL) {
+            error
+        } else {
+            None
+        }
     }
 
     /// Appends the submitted commands to the journal.
@@ -283,11 +287,10 @@ impl Writer {
 
     /// Returns the epoch for new entries, and a guard that fails if the write reaches the home of a later epoch.
     pub(crate) fn epoch(&self) -> Result<(i64, Option<Guard>), WriteError> {
-        let replica = self
-            .engine
-            .replica()
-            .filter(|_| self.is_ready())
-            .ok_or(WriteError::Retryable)?;
+        if !self.is_ready() {
+            return Err(WriteError::Retryable);
+        }
+        let replica = self.engine.replica().ok_or(WriteError::Retryable)?;
         let revision = replica.read(|keys| {
             keys.get(TOPOLOGY_KEY)
                 .map_or(Revision::ZERO, Record::mod_revision)
@@ -393,10 +396,14 @@ impl Writer {
                     CHECKPOINT_BYTES.. => Duration::ZERO,
                     _ => CHECKPOINT_DELAY,
                 };
-                (since.elapsed() >= delay)
-                    .then(|| journal.checkpoint())
-                    .flatten()
-                    .filter(|_| self.is_ready())
+                if since.elapsed() >= delay
+                    && let Some(checkpoint) = journal.checkpoint()
+                    && self.is_ready()
+                {
+                    Some(checkpoint)
+                } else {
+                    None
+                }
             };
             if let Some(checkpoint) = checkpoint {
                 let guards = checkpoint
@@ -474,7 +481,11 @@ impl Writer {
                 if self.is_full.swap(false, Ordering::Relaxed) || result.succeeded {
                     self.last_failure.lock().0 = None;
                 }
-                return result.succeeded.then_some(()).ok_or(WriteError::Retryable);
+                return if result.succeeded {
+                    Ok(())
+                } else {
+                    Err(WriteError::Retryable)
+                };
             }
             Ok(Err(error)) if error.outcome == Outcome::NotSent => {
                 return Err(WriteError::Retryable);

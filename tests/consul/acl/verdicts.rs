@@ -143,9 +143,13 @@ impl Server {
                     NAMES
                 };
                 // Only Consul labels its metrics with names.
+                let names = if step.ends_with("/metrics") {
+                    Vec::new()
+                } else {
+                    names.split(' ').collect()
+                };
                 let found = names
-                    .split(' ')
-                    .filter(|_| !step.ends_with("/metrics"))
+                    .into_iter()
                     .filter(|name| body.contains(&format!("\"{name}\"")));
                 verdicts.push((line, (response.status.as_u16(), found.collect())));
             }

@@ -162,7 +162,7 @@ fn losses(shape: Shape) -> impl Iterator<Item = Case> {
 /// The seat's holder leaves first in every other sequence, and last in the rest.
 fn departures(shape: Shape) -> Vec<Case> {
     let counts = |places: &[Place]| {
-        [0, 1, 2].map(|region| places.iter().filter(|it| it.region == region).count())
+        [0, 1, 2].map(|region| places.iter().filter(|place| place.region == region).count())
     };
     let mut open: BTreeSet<_> = subsets(shape, 0)
         .iter()

@@ -272,8 +272,9 @@ impl Deployment {
             return Ok(roles);
         }
         let mut listed = self.machine(hub).listed_machines().await?;
-        listed.retain(|one| one["state"]["in_arbiter"] == true);
-        roles.seats = self.alive(|machine| listed.iter().any(|one| one["name"] == *machine.name));
+        listed.retain(|entry| entry["state"]["in_arbiter"] == true);
+        roles.seats =
+            self.alive(|machine| listed.iter().any(|entry| entry["name"] == *machine.name));
         ensure!(
             roles.seats.len() == 3,
             "only {:?} have a seat at the arbiter",

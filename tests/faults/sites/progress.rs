@@ -47,7 +47,7 @@ pub(super) fn predict(
     };
     let has_all_sites = machines
         .iter()
-        .all(|one| one.role != Role::Site || has_site(&one.region));
+        .all(|machine| machine.role != Role::Site || has_site(&machine.region));
     let has_arbiter = has_bucket || has_most(&roles.seats);
     if has_site(&roles.home) && (has_arbiter || has_all_sites) {
         Outcome::HomeStays
@@ -99,7 +99,11 @@ async fn promised_home(world: &Deployment) -> Option<String> {
         let overview = observer.overview().await.unwrap_or_default();
         let verdict = &overview["verdict"];
         let is_promised = verdict["answer"] == "automatic" && verdict["lossless"] == true;
-        let home = overview["home"].as_str().filter(|_| is_promised);
+        let home = if is_promised {
+            overview["home"].as_str()
+        } else {
+            None
+        };
         homes.retain(|earlier: &String| Some(earlier.as_str()) == home);
         homes.extend(home.map(str::to_owned));
         if homes.len() == PROMISES {
@@ -153,7 +157,11 @@ fn advice(overview: &Value) -> Option<&Value> {
         let command = finding["command"].as_str().unwrap_or_default();
         command.starts_with("meridian recover") || command.starts_with("meridian move failover")
     });
-    found.filter(|_| overview["verdict"]["answer"] == "home-down")
+    if overview["verdict"]["answer"] == "home-down" {
+        found
+    } else {
+        None
+    }
 }
 
 async fn serves(world: &Deployment, n: usize) -> Result<()> {

@@ -146,7 +146,7 @@ pub(super) async fn list(
             let intact = found
                 .iter()
                 .enumerate()
-                .filter(|one| is_intact(*one))
+                .filter(|entry| is_intact(*entry))
                 .count();
             ensure!(
                 intact == total && found.len() == total,
@@ -248,7 +248,7 @@ pub(super) async fn compare_members(world: &Deployment, revision: i64) -> Result
             all.push((&world.machine(n).id, found.len(), hasher.finish()));
         }
         ensure!(
-            all.iter().all(|one| one.2 == all[0].2),
+            all.iter().all(|replica| replica.2 == all[0].2),
             "the counts and hashes of {prefix} differ at revision {revision}: {all:?}"
         );
     }

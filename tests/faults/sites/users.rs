@@ -121,7 +121,9 @@ async fn change_users(
             }
             allowed = &STEPS[step..=step];
         }
-        outcomes.extend((!allowed.is_empty()).then_some((user, allowed)));
+        if !allowed.is_empty() {
+            outcomes.push((user, allowed));
+        }
     }
     outcomes
 }

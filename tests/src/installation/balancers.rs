@@ -40,7 +40,7 @@ impl Balancers {
         network.has_firewall.store(true, Ordering::Relaxed);
         balancers.set_dns(true)?;
         stdout_of(Command::new("mount").args(["--bind", HOSTS_FILE, "/etc/hosts"]))?;
-        for group in groups.iter().filter(|it| it.role != Role::Gateway) {
+        for group in groups.iter().filter(|group| group.role != Role::Gateway) {
             fs::write(config_file(group.region), config(group)?)?;
             balancers.restart(group.region).await?;
         }
@@ -82,9 +82,11 @@ impl Balancers {
     /// Sets whether the balancers' names resolve.
     pub fn set_dns(&self, works: bool) -> Result<()> {
         let mut text = "127.0.0.1 localhost\n".to_owned();
-        for region in REGIONS.into_iter().filter(|_| works) {
-            let address = network::private_address(network::balancer(region)?);
-            text += &format!("{address} {}\n", name(region));
+        if works {
+            for region in REGIONS.into_iter() {
+                let address = network::private_address(network::balancer(region)?);
+                text += &format!("{address} {}\n", name(region));
+            }
         }
         Ok(fs::write(HOSTS_FILE, text)?)
     }

@@ -78,7 +78,7 @@ pub struct Machine {
 impl Machine {
     /// Replaces its own etcd and the tools at once. Returns the path of the server.
     pub fn install_etcd(&self, release: &Release) -> Result<PathBuf> {
-        let [dir, next] = ["tools", "next"].map(|it| self.dir.with_extension(it));
+        let [dir, next] = ["tools", "next"].map(|extension| self.dir.with_extension(extension));
         std::os::unix::fs::symlink(release.etcd.with_file_name(""), &next)?;
         std::fs::rename(next, &dir)?;
         Ok(dir.join("etcd"))
@@ -193,7 +193,7 @@ impl Machine {
         }
         poll("the witness starts", || async {
             let listed = self.listed_machines().await?;
-            let own = listed.iter().find(|one| one["name"] == *self.name);
+            let own = listed.iter().find(|entry| entry["name"] == *self.name);
             let has_started = own.is_some_and(|own| own["state"]["has_started"] == true);
             ensure!(has_started, "{}", self.log());
             Ok(())

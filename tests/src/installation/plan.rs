@@ -106,7 +106,7 @@ impl Plan {
     /// Adds machines. Gateways still join last.
     pub fn with(mut self, group: Group) -> Self {
         self.groups.push(group);
-        self.groups.sort_by_key(|one| one.role == Role::Gateway);
+        self.groups.sort_by_key(|group| group.role == Role::Gateway);
         self
     }
 

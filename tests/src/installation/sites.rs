@@ -61,7 +61,7 @@ impl Installation {
         let (inside, outside): (Vec<_>, Vec<_>) = self
             .machines()
             .into_iter()
-            .partition(|one| one.region == region);
+            .partition(|machine| machine.region == region);
         for one in inside {
             outside
                 .iter()
@@ -88,7 +88,10 @@ impl Installation {
 
     /// Writes a marker key through a gateway of `region`, or else through its hub. Returns the revision.
     pub async fn write_marker(&self, region: &str) -> Result<i64> {
-        let gateway = self.gateways.iter().find(|one| one.region == region);
+        let gateway = self
+            .gateways
+            .iter()
+            .find(|gateway| gateway.region == region);
         gateway
             .unwrap_or_else(|| self.site(region))
             .write("mark", "x")
@@ -256,13 +259,15 @@ pub(super) async fn start_clusters(plan: &Plan) -> Result<Vec<Cluster>> {
     for _ in 1..plan.sites().len() {
         clusters.push(standby::start_from_snapshot(&clusters[0], config).await?);
     }
-    for cluster in clusters.iter_mut().filter(|_| plan.has_users) {
-        let root = users::enable(cluster).await?;
-        users::add(&root, NODE_USER, "root").await?;
-        // For `move.lockout`.
-        let name = "meridian-direct".to_owned();
-        root.role_add(AuthRoleAddRequest { name }).await?;
-        cluster.log_in_as_root();
+    if plan.has_users {
+        for cluster in clusters.iter_mut() {
+            let root = users::enable(cluster).await?;
+            users::add(&root, NODE_USER, "root").await?;
+            // For `move.lockout`.
+            let name = "meridian-direct".to_owned();
+            root.role_add(AuthRoleAddRequest { name }).await?;
+            cluster.log_in_as_root();
+        }
     }
     Ok(clusters)
 }

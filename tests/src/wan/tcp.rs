@@ -79,7 +79,10 @@ impl TcpWan {
     /// Serves `client` after the time that TCP's handshake would have taken, unless that could not have passed.
     pub(super) fn accept(&self, client: TcpStream, seed: u64) {
         let directions = *self.directions.borrow();
-        if directions.iter().all(|it| it.gate == Gate::Open) {
+        if directions
+            .iter()
+            .all(|direction| direction.gate == Gate::Open)
+        {
             let established = Instant::now() + round_trip(&directions);
             let serving = self.proxy.clone().serve(client, [seed, !seed]);
             tokio::spawn(async move {

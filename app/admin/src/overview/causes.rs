@@ -39,7 +39,7 @@ pub(super) fn group(
     let (gateways, essential): (Vec<_>, Vec<_>) = observation
         .silent_machines()
         .into_iter()
-        .partition(|one| one.role == MachineRole::Gateway);
+        .partition(|machine| machine.role == MachineRole::Gateway);
     let mut known = [essential, gateways]
         .into_iter()
         .filter_map(|machines| Cause::of_loss(installation, &machines))
@@ -100,16 +100,22 @@ impl Cause {
     fn of_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Option<Self> {
         let observation = installation.observation;
         let mut cause = Self::new(describe_loss(installation, lost)?);
-        cause
-            .restated_by
-            .extend(lost.iter().map(|one| Origin::Machine(one.name.clone())));
-        let hubs = || lost.iter().filter(|one| one.role == MachineRole::Site);
+        cause.restated_by.extend(
+            lost.iter()
+                .map(|machine| Origin::Machine(machine.name.clone())),
+        );
+        let hubs = || {
+            lost.iter()
+                .filter(|machine| machine.role == MachineRole::Site)
+        };
         for region in hubs().map(|hub| &hub.region).collect::<BTreeSet<_>>() {
             let all = observation
                 .machines
                 .iter()
-                .filter(|one| {
-                    one.role == MachineRole::Site && one.region == *region && one.has_started
+                .filter(|machine| {
+                    machine.role == MachineRole::Site
+                        && machine.region == *region
+                        && machine.has_started
                 })
                 .count();
             let running = all.saturating_sub(hubs().filter(|hub| hub.region == *region).count());
@@ -152,7 +158,9 @@ impl Cause {
             // A newly elected hub learns only from the arbiter which standby is in sync.
             if is_arbiter_lost(installation) {
                 cause.explains.insert(Origin::Standbys);
-            } else if installation.failover.automatic && lost.iter().any(|one| one.in_arbiter) {
+            } else if installation.failover.automatic
+                && lost.iter().any(|machine| machine.in_arbiter)
+            {
                 cause.add_consequence(Consequence::Problem {
                     place: None,
                     problem: Problem::ArbiterLacksMember,
@@ -163,7 +171,7 @@ impl Cause {
             .home_hubs()
             .filter(|(hub, _)| hub.missing.is_none());
         let lacks_lease = home_hubs.any(|(_, site)| site.failover.lease_seconds == Some(0.0));
-        if lacks_lease && lost.iter().any(|one| one.in_arbiter) {
+        if lacks_lease && lost.iter().any(|machine| machine.in_arbiter) {
             cause.explains.insert(Origin::Home);
         }
         if cause.explains.contains(&Origin::Standbys) && is_moving(installation) {
@@ -177,9 +185,9 @@ impl Cause {
         let rollout = rollout(installation.observation)?;
         let mut cause = Self::new(describe_rollout(rollout));
         let machines = installation.observation.machines.iter();
-        for hub in machines
-            .filter(|one| one.role == MachineRole::Site && rollout.restarting.contains(&one.name))
-        {
+        for hub in machines.filter(|machine| {
+            machine.role == MachineRole::Site && rollout.restarting.contains(&machine.name)
+        }) {
             cause.finding.level = Level::Warning;
             cause.restated_by.insert(Origin::HubOf(hub.region.clone()));
             cause.explains.insert(Origin::Arbiter);
@@ -198,16 +206,16 @@ impl Cause {
             }
             let name = finding.nodes.first()?;
             let mut machines = observation.machines.iter();
-            let machine =
-                machines.find(|one| one.name == *name && one.role != MachineRole::Gateway)?;
+            let machine = machines
+                .find(|listed| listed.name == *name && listed.role != MachineRole::Gateway)?;
             Some((Reverse(finding.level), index, machine))
         });
         let (_, index, machine) = candidates.min_by_key(|(level, index, _)| (*level, *index))?;
         let mut cause = Self::new(findings.remove(index));
         cause.is_advised = true;
-        cause
-            .explains
-            .extend(machine.in_arbiter.then_some(Origin::Arbiter));
+        if machine.in_arbiter {
+            cause.explains.insert(Origin::Arbiter);
+        }
         if machine.role == MachineRole::Site {
             let region = &machine.region;
             let is_own = |url: &&str| {
@@ -219,8 +227,9 @@ impl Cause {
                 .explains
                 .extend(members.map(|url| Origin::Member(url.to_owned())));
             let mut machines = observation.machines.iter();
-            let has_sibling = machines.any(|one| {
-                (&one.region, &one.role) == (region, &machine.role) && one.name != machine.name
+            let has_sibling = machines.any(|sibling| {
+                (&sibling.region, &sibling.role) == (region, &machine.role)
+                    && sibling.name != machine.name
             });
             if !has_sibling || !has_working_hub(observation, region) {
                 cause.stop_site(installation, region);
@@ -249,9 +258,11 @@ impl Cause {
         let witness = observation
             .trusted()
             .find_map(|hub| hub.status.unready_witnesses.first());
-        let mut cause = Self::new(match witness.filter(|_| has_quorum && !is_own) {
-            Some(name) => Check::Arbiter.error(Problem::WitnessFailed).about(name),
-            None => findings.remove(index),
+        let mut cause = Self::new(match witness {
+            Some(name) if has_quorum && !is_own => {
+                Check::Arbiter.error(Problem::WitnessFailed).about(name)
+            }
+            Some(_) | None => findings.remove(index),
         });
         cause.is_advised = has_quorum && (is_own || witness.is_some());
         cause.explains.insert(Origin::Arbiter);
@@ -312,7 +323,7 @@ impl Cause {
         let mut cause = Self::new(findings.remove(index));
         if let Some(Origin::Member(url)) = cause.finding.origin() {
             let machine = observation.machine_at(region, &url);
-            cause.finding.nodes = vec![machine.map_or(region, |one| &one.name).clone()];
+            cause.finding.nodes = vec![machine.map_or(region, |machine| &machine.name).clone()];
             cause.restated_by.insert(Origin::Member(url));
             // That machine's hub uses no other member.
             let of_site = Some(Origin::Site(region.clone()));
@@ -419,13 +430,14 @@ fn explains_arbiter(installation: &Installation<'_>, lost: &[ListedMachine]) -> 
     if installation.failover.arbiter_bucket.is_some() {
         return false;
     }
-    let seats = |machines: &[ListedMachine]| machines.iter().filter(|one| one.in_arbiter).count();
+    let seats =
+        |machines: &[ListedMachine]| machines.iter().filter(|machine| machine.in_arbiter).count();
     // A lost hub may have given up its seat already, while the next one is still joining.
     let mut hubs = installation.observation.trusted();
     let is_unexplained = hubs.all(|hub| hub.status.unready_witnesses.is_empty());
     let may_have_seat = lost
         .iter()
-        .any(|one| one.in_arbiter || (one.role == MachineRole::Site && is_unexplained));
+        .any(|machine| machine.in_arbiter || (machine.role == MachineRole::Site && is_unexplained));
     may_have_seat
         && (!is_arbiter_lost(installation)
             || seats(lost) * 2 >= seats(&installation.observation.machines))
@@ -473,8 +485,8 @@ fn member_urls<'a>(observation: &'a Observation, region: &'a str) -> impl Iterat
 
 fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Option<Finding> {
     let observation = installation.observation;
-    let first = lost.iter().min_by_key(|one| one.is_transient)?;
-    let nodes: Vec<_> = lost.iter().map(|one| one.name.clone()).collect();
+    let first = lost.iter().min_by_key(|machine| machine.is_transient)?;
+    let nodes: Vec<_> = lost.iter().map(|machine| machine.name.clone()).collect();
     // Only a machine that still has a link has a reason.
     let reason_of = |name: &str| match &observation.node(name)?.missing {
         Some(Absence::NoStatus(reason)) => Some(reason.clone()),
@@ -493,7 +505,7 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
         Level::Critical
     };
     let is_restart = rollout(observation)
-        .is_some_and(|it| nodes.iter().all(|name| it.restarting.contains(name)));
+        .is_some_and(|rollout| nodes.iter().all(|name| rollout.restarting.contains(name)));
     let mut finding = if is_restart {
         Check::Health
             .warning(problem)

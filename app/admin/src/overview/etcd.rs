@@ -29,21 +29,23 @@ pub(super) fn cluster(observation: &Observation, nodes: &[&ObservedNode]) -> Opt
         }));
     }
     let is_managed = hub.status.host.manages_etcd();
-    for machine in observation.machines.iter().filter(|_| is_managed) {
-        // A hub learns the other members only from a quorum.
-        if let Some(name) = machine.name.strip_prefix(&format!("{}/", hub.region))
-            && machine.role == MachineRole::Site
-            && machine.has_started
-            && members
-                .iter()
-                .all(|member| member.name != name && !member.name.contains("://"))
-        {
-            members.push(EtcdMember {
-                name: name.to_owned(),
-                is_healthy: false,
-                is_leader: false,
-                version: None,
-            });
+    if is_managed {
+        for machine in observation.machines.iter() {
+            // A hub learns the other members only from a quorum.
+            if let Some(name) = machine.name.strip_prefix(&format!("{}/", hub.region))
+                && machine.role == MachineRole::Site
+                && machine.has_started
+                && members
+                    .iter()
+                    .all(|member| member.name != name && !member.name.contains("://"))
+            {
+                members.push(EtcdMember {
+                    name: name.to_owned(),
+                    is_healthy: false,
+                    is_leader: false,
+                    version: None,
+                });
+            }
         }
     }
     members.sort_by(|a, b| a.name.cmp(&b.name));

@@ -100,8 +100,15 @@ pub(super) fn of_nodes(
 /// Warns if the longest round trip between the sites, or from a site to the arbiter, is too long for the home's lease.
 fn of_distance(installation: &Installation<'_>) -> Option<Finding> {
     let observation = installation.observation;
-    let is_hub = |name| observation.node(name).is_some_and(|it| it.site().is_some());
-    let seats = observation.machines.iter().filter(|one| one.in_arbiter);
+    let is_hub = |name| {
+        observation
+            .node(name)
+            .is_some_and(|node| node.site().is_some())
+    };
+    let seats = observation
+        .machines
+        .iter()
+        .filter(|machine| machine.in_arbiter);
     let wants_arbiter = seats.count() >= 3;
     // A member with a slow disk responds late at any distance.
     if installation.slow_seats().next().is_some() {
@@ -312,8 +319,11 @@ fn of_archive(problems: &[Problem]) -> Option<Finding> {
 fn of_external_home(site: &SiteStatus) -> Option<Finding> {
     let has_extended_ttls = site.health.is_external && site.epoch > Epoch::FIRST;
     let acts_as_home = site.stage == Stage::Leading && site.election.role == ElectionRole::Elected;
-    (has_extended_ttls && acts_as_home)
-        .then(|| Check::Health.found(Level::Notice, Problem::DirectRenewal))
+    if has_extended_ttls && acts_as_home {
+        Some(Check::Health.found(Level::Notice, Problem::DirectRenewal))
+    } else {
+        None
+    }
 }
 
 /// Warns of local reads that cost more than they save.

@@ -155,11 +155,10 @@ impl<'a> Installation<'a> {
                 .link
                 .iter()
                 .any(|link| link.hub_role.as_deref() == Some("paused"));
-            let phase = site
-                .record
-                .as_ref()
-                .filter(|_| is_paused)
-                .map(|record| &record.phase);
+            let phase = match &site.record {
+                Some(record) if is_paused => Some(&record.phase),
+                Some(_) | None => None,
+            };
             if let Some(Phase::Fenced { to, .. } | Phase::HandedOver { to, .. }) = phase {
                 match moving(site, MoveKind::Switchover)
                     && elected.clone().any(|(node, _)| node.region == *to)
@@ -235,22 +234,24 @@ impl<'a> Installation<'a> {
     /// The standbys that can take over. A `[mirror]` counts only if there are no sites.
     pub(super) fn candidates(&self) -> impl Iterator<Item = Standby<'a>> {
         let all = self.standbys.iter().copied();
-        all.filter(|one| {
-            one.node.status.obstacle().is_none() && (one.site.is_some() || self.sites.is_empty())
+        all.filter(|standby| {
+            standby.node.status.obstacle().is_none()
+                && (standby.site.is_some() || self.sites.is_empty())
         })
     }
 
     /// The best standby for a failover.
     pub(super) fn successor(&self) -> Option<Standby<'a>> {
         // While the home is up, all standbys that keep up rank equally, so that the choice is stable.
-        let rank = |one: &Standby<'_>| {
-            if self.is_up() && !one.is_behind() {
+        let rank = |standby: &Standby<'_>| {
+            if self.is_up() && !standby.is_behind() {
                 i64::MAX
             } else {
-                one.takeover.revision
+                standby.takeover.revision
             }
         };
-        self.candidates().max_by_key(|one| (one.in_sync, rank(one)))
+        self.candidates()
+            .max_by_key(|standby| (standby.in_sync, rank(standby)))
     }
 
     /// Whether `next` cannot reach the arbiter, which must confirm even a manual failover.
@@ -285,16 +286,25 @@ impl<'a> Installation<'a> {
         let observation = self.observation;
         let mut slow = self.slow_witnesses();
         for node in observation.responding() {
-            let seconds = (node.status.disk_sync_seconds).filter(|_| node.status.has_slow_disk);
-            slow.extend(seconds.map(|seconds| (node.name.as_str(), seconds)));
+            if node.status.has_slow_disk
+                && let Some(seconds) = node.status.disk_sync_seconds
+            {
+                slow.insert(node.name.as_str(), seconds);
+            }
         }
-        let seats = observation.machines.iter().filter(|one| one.in_arbiter);
-        seats.filter_map(move |one| Some((one, *slow.get(one.name.as_str())?)))
+        let seats = observation
+            .machines
+            .iter()
+            .filter(|machine| machine.in_arbiter);
+        seats.filter_map(move |machine| Some((machine, *slow.get(machine.name.as_str())?)))
     }
 
     /// Returns a machine that the arbiter would need without the home, and whose disk is too slow to renew a lease.
     pub(super) fn too_slow_seat(&self) -> Option<&'a ListedMachine> {
-        let mut seats = self.slow_seats().filter(|_| self.failover.automatic);
+        if !self.failover.automatic {
+            return None;
+        }
+        let mut seats = self.slow_seats();
         let (seat, _) = seats.find(|(seat, seconds)| {
             Some(&*seat.region) != self.home && *seconds > SEAT_SYNC_SECONDS_MAX
         })?;
@@ -303,7 +313,10 @@ impl<'a> Installation<'a> {
 
     /// Why a home that is up cannot store everything.
     pub(super) fn write_problem(&self) -> Option<Problem> {
-        let site = self.home_hub?.site().filter(|_| self.is_up())?;
+        if !self.is_up() {
+            return None;
+        }
+        let site = self.home_hub?.site()?;
         site.health.write_problem(self.home_name())
     }
 
@@ -349,7 +362,11 @@ impl<'a> Installation<'a> {
             Some("the arbiter is unavailable")
         } else {
             let is_last = self.candidates().all(|other| other.region() == region);
-            (self.needs_standby() && is_last).then_some("no other standby can store them")
+            if self.needs_standby() && is_last {
+                Some("no other standby can store them")
+            } else {
+                None
+            }
         }
     }
 

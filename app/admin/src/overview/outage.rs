@@ -144,7 +144,11 @@ fn reason_to_wait<'a>(installation: &'a Installation<'_>) -> Option<Wait<'a>> {
         .standbys
         .iter()
         .all(|standby| standby.region() != in_sync);
-    (is_silent && outage < limit && !lacks_arbiter).then_some(Wait::SilentStandby(in_sync))
+    if is_silent && outage < limit && !lacks_arbiter {
+        Some(Wait::SilentStandby(in_sync))
+    } else {
+        None
+    }
 }
 
 /// For how long the home has been silent, as measured by the nodes that the verdict depends on.

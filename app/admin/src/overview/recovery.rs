@@ -29,7 +29,10 @@ pub(super) fn of_home(installation: &Installation<'_>, remedy: Remedy) -> Option
 /// Advises to replace the arbiter and to rebuild the standbys that a working home cannot bring back.
 pub(super) fn of_protection(installation: &Installation<'_>) -> Vec<Finding> {
     let mut all = Vec::new();
-    let Some(home_hub) = installation.home_hub.filter(|_| installation.is_up()) else {
+    if !installation.is_up() {
+        return all;
+    }
+    let Some(home_hub) = installation.home_hub else {
         return all;
     };
     if is_arbiter_lost(installation) && all_seats_respond(installation) {
@@ -93,10 +96,15 @@ pub(super) fn most_seats_respond(installation: &Installation<'_>) -> bool {
 /// Returns how many machines of the arbiter respond, and how many it has.
 fn count_seats(installation: &Installation<'_>) -> (usize, usize) {
     let observation = installation.observation;
-    let seats = || observation.machines.iter().filter(|one| one.in_arbiter);
-    let responding = seats().filter(|one| match observation.node(&one.name) {
+    let seats = || {
+        observation
+            .machines
+            .iter()
+            .filter(|machine| machine.in_arbiter)
+    };
+    let responding = seats().filter(|machine| match observation.node(&machine.name) {
         Some(node) => node.missing.is_none(),
-        None => one.is_reachable == Some(true),
+        None => machine.is_reachable == Some(true),
     });
     (responding.count(), seats().count())
 }

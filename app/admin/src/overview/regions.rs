@@ -28,7 +28,7 @@ pub(super) fn regions(installation: &Installation<'_>, findings: &[Finding]) -> 
                 .observation
                 .machines
                 .iter()
-                .map(|one| &*one.region),
+                .map(|machine| &*machine.region),
         )
         .chain(installation.home)
         .chain(installation.sites.iter().copied())
@@ -64,7 +64,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         .iter()
         .filter(|node| node.region == name);
     let responding: Vec<_> = all.clone().filter(|node| node.missing.is_none()).collect();
-    let mut nodes: Vec<_> = all.map(|one| node(installation, one)).collect();
+    let mut nodes: Vec<_> = all.map(|observed| node(installation, observed)).collect();
     let unobserved = installation
         .observation
         .unobserved()
@@ -72,11 +72,11 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
     nodes.extend(unobserved.map(|(machine, runs)| unobserved_node(installation, machine, runs)));
     nodes.sort_by_key(|node| !node.is_hub);
     let has_only_witnesses = nodes.iter().all(|node| node.is_witness);
-    let witness = nodes
-        .iter()
-        .map(|node| node.level)
-        .min()
-        .filter(|_| has_only_witnesses);
+    let witness = if has_only_witnesses {
+        nodes.iter().map(|node| node.level).min()
+    } else {
+        None
+    };
     let standby = installation
         .standbys
         .iter()
@@ -101,9 +101,10 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
             text(Level::Critical, "Unavailable")
         }
         (_, Some(standby)) => standby_state(installation, standby),
-        (HomeState::Up | HomeState::Down, None) if is_site => {
-            text(Level::Critical, "Cannot take over: no elected hub responds")
-        }
+        (HomeState::Up | HomeState::Down, None) if is_site => text(
+            Level::Critical,
+            "Cannot take over: its elected machine does not respond",
+        ),
         _ if witness == Some(Level::Ok) => text(Level::Ok, "Stores no data"),
         _ if witness == Some(Level::Warning) => text(Level::Warning, "Does not vote"),
         _ if is_home || is_site || responding.is_empty() => text(Level::Unknown, "No status"),
@@ -142,16 +143,24 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         role,
         level,
         state,
-        if_lost: (installation.is_up() && !responding.is_empty()).then_some(if_lost),
+        if_lost: if installation.is_up() && !responding.is_empty() {
+            Some(if_lost)
+        } else {
+            None
+        },
         staleness_ms: nodes.iter().filter_map(|node| node.staleness_ms).max(),
-        link: (installation.home.is_some() && !is_home).then(|| match witness {
-            Some(level) => Link {
-                level,
-                rtt_ms: None,
-                bytes_per_second: None,
-            },
-            None => link(installation, &responding),
-        }),
+        link: if installation.home.is_some() && !is_home {
+            Some(match witness {
+                Some(level) => Link {
+                    level,
+                    rtt_ms: None,
+                    bytes_per_second: None,
+                },
+                None => link(installation, &responding),
+            })
+        } else {
+            None
+        },
         standby: standby.map(|standby| standby_details(installation, standby)),
         etcd: etcd::cluster(installation.observation, &responding),
         nodes,
@@ -227,10 +236,10 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         .observation
         .machines
         .iter()
-        .find(|one| one.name == node.name);
-    if let Some(machine) = machine
-        .filter(|one| node.missing.is_some() && (one.is_transient || last.version.is_empty()))
-    {
+        .find(|machine| machine.name == node.name);
+    if let Some(machine) = machine.filter(|machine| {
+        node.missing.is_some() && (machine.is_transient || last.version.is_empty())
+    }) {
         return unobserved_node(installation, machine, Some(false));
     }
     let is_hub = node.site().is_some();
@@ -258,11 +267,11 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         (is_witness, "witness"),
         (has_mirror, "mirror"),
         (is_delegate, "delegate"),
-        (machine.is_some_and(|one| one.in_arbiter), "arbiter"),
+        (machine.is_some_and(|machine| machine.in_arbiter), "arbiter"),
     ];
     Node {
         name: node.name.clone(),
-        host: machine.map(|one| one.host.clone()),
+        host: machine.map(|machine| machine.host.clone()),
         responds: current.is_some(),
         is_hub,
         is_gateway,
@@ -277,9 +286,10 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         version: Some(last.version.clone()).filter(|version| !version.is_empty()),
         revision: current.map(|status| status.engine.revision),
         staleness_ms: current.and_then(|status| status.engine.staleness_ms),
-        connections: current
-            .filter(|_| is_gateway)
-            .map(|status| status.connections),
+        connections: match current {
+            Some(status) if is_gateway => Some(status.connections),
+            Some(_) | None => None,
+        },
         page: page_url(node),
     }
 }

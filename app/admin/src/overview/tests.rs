@@ -785,7 +785,9 @@ fn older_etcd_is_reported_before_a_move_and_after_it() {
         }
         let expected = format!("{}'s etcd (3.5.37) is older", REGIONS[older]);
         let all = hubs.assess().attention;
-        let found = all.iter().filter(|it| it.text.starts_with(&expected));
+        let found = all
+            .iter()
+            .filter(|finding| finding.text.starts_with(&expected));
         assert_eq!(found.count(), 1, "{all:?}");
     }
 }
@@ -1148,7 +1150,8 @@ fn neither_recover_nor_remove_is_advised_for_machines_that_respond() {
         observation.set_machines(seats());
         let attention = assess(&observation).attention;
         let mut commands = attention.iter().filter_map(|found| found.command.as_ref());
-        let is_harmless = |it: &String| !it.contains("recover") && !it.contains("remove");
+        let is_harmless =
+            |command: &String| !command.contains("recover") && !command.contains("remove");
         assert!(
             !attention.is_empty() && commands.all(is_harmless),
             "{attention:?}"
@@ -1171,7 +1174,10 @@ fn round_trip_that_is_too_long_for_the_lease_names_the_setting() {
         ) = (round_trip, lease);
         let overview = hubs.assess();
         let first = overview.attention.first();
-        assert_eq!(first.and_then(|it| it.command.as_deref()), command);
+        assert_eq!(
+            first.and_then(|finding| finding.command.as_deref()),
+            command
+        );
         assert_eq!(
             overview.verdict.level,
             Level::Warning.when(command.is_some())

@@ -32,11 +32,7 @@ pub(super) fn decide(installation: &Installation<'_>) -> Decision {
             let detail = "The home responded to the last reads. A node that connects directly to etcd or has a restricted \
                 certificate never gets this status: query a hub or mirror.";
             (
-                unknown(
-                    Level::Unknown,
-                    "Unknown: no status from the home's hub",
-                    detail,
-                ),
+                unknown(Level::Unknown, "Unknown: no status from the home", detail),
                 None,
             )
         }
@@ -249,10 +245,10 @@ fn while_down(installation: &Installation<'_>) -> Decision {
                 ),
             ),
             Wait::RunningHome => down(&format!(
-                "A hub and the etcd of {home} are running. It may be electing a hub or a leader."
+                "A machine and the etcd of {home} are running. An election may be in progress there."
             )),
             Wait::HomeElection => down(&format!(
-                "Most machines of {home} are running. They may be electing a hub or a leader."
+                "Most machines of {home} are running. An election may be in progress there."
             )),
             Wait::ArbiterElection => down(
                 "Most machines of the arbiter are running. A failover waits until they have elected a leader.",
@@ -286,7 +282,7 @@ fn while_down(installation: &Installation<'_>) -> Decision {
             let sign = if renews_lease {
                 "renews its lease at the arbiter"
             } else {
-                "has a running hub and etcd"
+                "has a running machine and etcd"
             };
             let detail = format!(
                 "{home} {sign}, but this node cannot use it. It may still accept writes from others, so repair it and do not fail over."
@@ -522,7 +518,7 @@ fn describe_arbiter(installation: &Installation<'_>) -> (Level, &'static str, St
         .observation
         .machines
         .iter()
-        .any(|one| one.in_arbiter);
+        .any(|machine| machine.in_arbiter);
     let mut sites = installation
         .observation
         .responding()

@@ -206,7 +206,7 @@ async fn site(node: Node) -> Response {
         Some(site) => json(&site),
         None => text(
             StatusCode::NOT_FOUND,
-            "this node is not part of a site: use a hub",
+            "this node is not part of a site: use a machine of a site",
         ),
     }
 }

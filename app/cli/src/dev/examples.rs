@@ -12,7 +12,7 @@ use crate::protocols::{FlagSet, Flags};
 pub(super) fn examples() -> impl Iterator<Item = (&'static ProtocolTable, Example)> {
     PROTOCOLS
         .iter()
-        .filter_map(|it| it.table().zip(it.example()))
+        .filter_map(|protocol| protocol.table().zip(protocol.example()))
 }
 
 fn long(table: &ProtocolTable, flag: &ExampleFlag) -> String {
@@ -26,16 +26,18 @@ impl FlagSet for Examples {
         let named = |name: String| Arg::new(name.clone()).long(name);
         for (table, example) in examples() {
             let regions = [("us", 0), ("eu", 10_000), ("ap", 20_000)];
-            for (region, offset) in regions.iter().filter(|_| example.has_address_flag) {
-                let main = example.ports[0];
-                let help = format!(
-                    "{} address of region {region}; any other port keeps its distance from it [default: 127.0.0.1:{}, or any free \
+            if example.has_address_flag {
+                for (region, offset) in regions.iter() {
+                    let main = example.ports[0];
+                    let help = format!(
+                        "{} address of region {region}; any other port keeps its distance from it [default: 127.0.0.1:{}, or any free \
                      ports if {region} listens elsewhere]",
-                    main.title,
-                    main.number + offset
-                );
-                let flag = named(format!("{region}-{}", table.name())).value_name("ADDRESS");
-                command = command.arg(flag.value_parser(value_parser!(SocketAddr)).help(help));
+                        main.title,
+                        main.number + offset
+                    );
+                    let flag = named(format!("{region}-{}", table.name())).value_name("ADDRESS");
+                    command = command.arg(flag.value_parser(value_parser!(SocketAddr)).help(help));
+                }
             }
             for flag in example.flags {
                 command = command.arg(
@@ -76,7 +78,9 @@ impl Flags<Examples> {
             };
             text += &format!("{} = '{}'\n", port.key, SocketAddr::new(main.ip(), number));
         }
-        if let Some(key) = table.advertise_key.filter(|_| main.ip().is_unspecified()) {
+        if let Some(key) = table.advertise_key
+            && main.ip().is_unspecified()
+        {
             text += &format!("{key} = '127.0.0.1:{}'\n", main.port());
         }
         for flag in example.flags {

@@ -109,7 +109,7 @@ async fn kill_home(
     ))
     .await;
     step(format!(
-        "killing the hub and the cluster of {name}, the home"
+        "killing the node and the cluster of {name}, the home"
     ))
     .await;
     demo.sites[home].kill().await;

@@ -69,7 +69,9 @@ impl Links {
             },
         };
         let mut hosts = vec!["node.meridian.internal"];
-        hosts.extend(is_hub.then_some("hub.meridian.internal"));
+        if is_hub {
+            hosts.push("hub.meridian.internal");
+        }
         let private = Key::generate()?;
         let [cert, key] = ["crt", "key"].map(|kind| format!("{region}-{}.{kind}", node.name));
         self.dir.write(

@@ -112,10 +112,15 @@ impl PortOptions {
             let default = SocketAddr::new(etcd.ip(), port(example.ports[0].number));
             let (address, settings) = self.protocols.configure(table, &example, region, default);
             text += &settings;
-            let movable = example.ports.iter().filter(|_| example.has_address_flag);
-            flags.extend(
-                movable.map(|it| (format!("{}.{}", table.path, it.key), table.name(), address)),
-            );
+            if example.has_address_flag {
+                for port in example.ports {
+                    flags.push((
+                        format!("{}.{}", table.path, port.key),
+                        table.name(),
+                        address,
+                    ));
+                }
+            }
         }
         for &(_, flag, address) in &flags {
             let fix = if flag == "admin" {
@@ -132,7 +137,11 @@ impl PortOptions {
         let mut conf =
             meridian_conf::parse(&text, Path::new("meridian dev"), Environment::default())?;
         // Set after parsing, because the flags allow what a file would have to request with several keys.
-        if let Some(api) = conf.gateway.as_mut().and_then(|it| it.etcd.as_mut()) {
+        if let Some(api) = conf
+            .gateway
+            .as_mut()
+            .and_then(|gateway| gateway.etcd.as_mut())
+        {
             api.port.listen = etcd;
             api.progress_notify_interval = progress_interval;
         }

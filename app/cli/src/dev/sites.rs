@@ -166,7 +166,12 @@ impl Demo {
     fn layout(&self, site: &Site) -> Result<Layout> {
         let LinkConfig { ca, cert, key, .. } = site.files.clone();
         let relay = free_udp()?;
-        let hub = |one: &Site| (one.region.to_owned(), vec![one.public_address.to_string()]);
+        let hub = |hub_site: &Site| {
+            (
+                hub_site.region.to_owned(),
+                vec![hub_site.public_address.to_string()],
+            )
+        };
         Ok(Layout::Site(Box::new(SiteLayout {
             links: LinkLayout {
                 router: Default::default(),
@@ -197,11 +202,11 @@ impl Demo {
     /// Connects the gateway of a site's region to the hubs of all sites. Until its own hub restarts, it reaches that one
     /// without a delay.
     pub(super) async fn upstream(&self, site: usize) -> Result<Upstream> {
-        let hubs = self.sites.iter().map(|one| {
-            if one.region == REGIONS[site] {
-                one.hub_address.to_string()
+        let hubs = self.sites.iter().map(|hub_site| {
+            if hub_site.region == REGIONS[site] {
+                hub_site.hub_address.to_string()
             } else {
-                one.public_address.to_string()
+                hub_site.public_address.to_string()
             }
         });
         let node = self

@@ -79,11 +79,11 @@ pub(super) async fn probe_hubs(
     let mut findings = Vec::new();
     // If this node is a stopped hub, its own address is unreachable. Assume that it is the first unreachable
     // address of its site, and do not report it.
-    let mut own_site = spec
-        .layout
-        .site()
-        .filter(|_| is_stopped)
-        .map(|_| &spec.conf.node.region);
+    let mut own_site = if is_stopped && spec.layout.site().is_some() {
+        Some(&spec.conf.node.region)
+    } else {
+        None
+    };
     for ((region, address), (result, during, mtu)) in hubs.iter().zip(join_all(probes).await) {
         if let Ok(mtu) = mtu {
             let problem = Problem::RouteMtuLow {
@@ -221,7 +221,11 @@ async fn probe_cluster(
     tasks: &TaskGroup,
 ) -> Result<u64> {
     // It replaces the one that the members report.
-    let quota = meridian_node::space_quota(spec).filter(|_| key == "[home]");
+    let quota = if key == "[home]" {
+        meridian_node::space_quota(spec)
+    } else {
+        None
+    };
     let clients = meridian_node::connect_cluster_of(spec, settings, tasks)?;
     let dial = async |address: String| match spec.connector(settings) {
         Some(connector) => connector.connect(&address).await.map(drop),

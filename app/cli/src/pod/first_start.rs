@@ -156,7 +156,9 @@ fn join(pod: &Pod, values: &Values) -> Result<()> {
         start.try_join(&pod.dir, token)
     };
     let mut names = vec![format!("{}-tokens", pod.release)];
-    names.extend(values.joins().then(|| values.join_secret.clone()));
+    if values.joins() {
+        names.push(values.join_secret.clone());
+    }
     let mut problems = Vec::new();
     for name in names {
         match join_with(&name) {

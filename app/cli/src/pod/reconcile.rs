@@ -134,7 +134,10 @@ fn check_regions(values: &Values, record: &Record) -> Result<()> {
     for region in &values.regions_with_settings {
         let mut invited = record.invitations.iter().map(|token| &token.region);
         ensure!(
-            record.machines.iter().any(|one| one.region == *region)
+            record
+                .machines
+                .iter()
+                .any(|machine| machine.region == *region)
                 || invited.any(|name| name == region),
             "settings.regions.{region} has no effect, because the installation has no such region yet"
         );

@@ -36,7 +36,9 @@ pub(super) async fn reconcile(
             let (token, invitation, is_valid) = prepare(dir, secret.get(key), wanted).await?;
             secret.set(key, token.to_string());
             ids.push(invitation.id());
-            new.extend((!is_valid).then_some(invitation));
+            if !is_valid {
+                new.push(invitation);
+            }
         }
         // All at once, because the operator copies the Secret as soon as it exists.
         if !new.is_empty() {

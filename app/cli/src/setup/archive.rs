@@ -130,7 +130,9 @@ impl Archives<'_> {
             None => None,
         };
         if let Some(destination) = &self.destination {
-            let restored_from = contents.as_ref().map(|it| it.restore.archive_end);
+            let restored_from = contents
+                .as_ref()
+                .map(|contents| contents.restore.archive_end);
             let checked = check(destination, &Owner { id, restored_from }, adopts_cluster).await;
             checked.context("cannot use --archive")?;
         }

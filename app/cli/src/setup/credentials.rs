@@ -110,7 +110,7 @@ async fn issue(dir: &Directory, name: &str, options: &Options) -> Result<()> {
     script.extend(files.map(|(name, path)| format!("export ETCDCTL_{name}={}\n", quoted(path))));
     if let Some(tools) = bundled_program("etcdctl")
         .as_ref()
-        .and_then(|it| it.parent())
+        .and_then(|program| program.parent())
     {
         script += &format!("export PATH=\"$PATH\":{}\n", quoted(tools));
     }
@@ -146,11 +146,13 @@ async fn add_to_list(dir: &Directory, record: &Record, new: Clients) -> Result<(
         Ok(Ok(reply)) => {
             let listed = reply
                 .record
-                .context("the hub sent no record")?
+                .context("the site sent no record")?
                 .clients
                 .certificates;
             ensure!(
-                new.certificates.keys().all(|it| listed.contains_key(it)),
+                new.certificates
+                    .keys()
+                    .all(|serial| listed.contains_key(serial)),
                 "this machine has missed a revocation of that name. Start its node, and repeat the command"
             );
             return Ok(());
@@ -177,22 +179,29 @@ fn endpoints(dir: &Directory, record: &Record, regions: &[String]) -> Result<Vec
             |machine: &&Machine| machine.region == *region && machine.role != Role::Witness;
         let mut gateways: Vec<_> = record.machines.iter().filter(serves).collect();
         // A client must get the same keys at all its endpoints.
-        if gateways.iter().any(|one| one.grant.prefixes.is_empty()) {
-            gateways.retain(|one| one.grant.prefixes.is_empty());
+        if gateways
+            .iter()
+            .any(|gateway| gateway.grant.prefixes.is_empty())
+        {
+            gateways.retain(|gateway| gateway.grant.prefixes.is_empty());
         }
         ensure!(
             !gateways.is_empty(),
             "--region {region} has no gateway. `{}` lists the machines",
             Advice::Status
         );
-        for one in gateways {
+        for gateway in gateways {
             // The gateways behind a load balancer come and go.
-            let granted = one.grant.hosts.first().and_then(|host| host.parse().ok());
-            let host = granted.unwrap_or_else(|| one.host.clone());
+            let granted = gateway
+                .grant
+                .hosts
+                .first()
+                .and_then(|host| host.parse().ok());
+            let host = granted.unwrap_or_else(|| gateway.host.clone());
             let url = format!(
                 "{}://{}",
-                dir.client_scheme(one)?,
-                host.with_port(one.client_port)
+                dir.client_scheme(gateway)?,
+                host.with_port(gateway.client_port)
             );
             if !endpoints.contains(&url) {
                 endpoints.push(url);
@@ -210,7 +219,7 @@ async fn list(dir: &Directory) -> Result<()> {
     {
         Ok(Some(record)) => record,
         Ok(None) | Err(_) => {
-            show_warning("no hub responds, so this list may be outdated");
+            show_warning("no site responds, so this list may be outdated");
             dir.record()?.0
         }
     };
@@ -223,12 +232,12 @@ async fn list(dir: &Directory) -> Result<()> {
     let revoked = clients
         .revoked
         .iter()
-        .map(|(name, it)| (name, it.time, "revoked"));
-    let issued = clients.certificates.values().map(|it| {
+        .map(|(name, revocation)| (name, revocation.time, "revoked"));
+    let issued = clients.certificates.values().map(|certificate| {
         (
-            &it.name,
-            it.expires,
-            if it.expires > unix_ms() {
+            &certificate.name,
+            certificate.expires,
+            if certificate.expires > unix_ms() {
                 "valid"
             } else {
                 "expired"
@@ -362,7 +371,7 @@ async fn change(dir: &Directory, request: HubRequest) -> Result<Record> {
         .call(&request, HUB_TIMEOUT)
         .await?
         .record
-        .context("the hub sent no record")?;
+        .context("the site sent no record")?;
     wait_for_machines(dir, &record, None).await?;
     Ok(record)
 }

@@ -82,7 +82,10 @@ pub(super) async fn run(
         "a {} has no copy of the data. Run the command on a machine of the site whose cluster you want to keep",
         me.role
     );
-    if let Some(departure) = dir.departure().filter(|it| *it != Departure::Ended) {
+    if let Some(departure) = dir
+        .departure()
+        .filter(|departure| *departure != Departure::Ended)
+    {
         bail!("{departure}");
     }
     let is_finished = dir.departure().is_some();
@@ -184,7 +187,9 @@ impl Plan {
     }
 
     fn others(&self) -> impl Iterator<Item = &Machine> {
-        self.record.started().filter(|one| !self.is_kept(one))
+        self.record
+            .started()
+            .filter(|machine| !self.is_kept(machine))
     }
 
     /// Returns the other sites none of whose machines responds. An operator may have made one of them the home.
@@ -202,7 +207,10 @@ impl Plan {
 
     fn describe(&self) -> String {
         let region = &self.me.region;
-        let others: Vec<_> = self.others().map(|one| one.id().to_string()).collect();
+        let others: Vec<_> = self
+            .others()
+            .map(|machine| machine.id().to_string())
+            .collect();
         let mut steps = Vec::new();
         if self.home != *region {
             steps.push(format!("move the home from {} to {region}", self.home));
@@ -279,7 +287,7 @@ impl Plan {
         };
         self.switch_over(admin, "", show_result).await?;
         let removed = async {
-            if self.others().any(|one| one.role == Role::Site) {
+            if self.others().any(|machine| machine.role == Role::Site) {
                 let path = format!("/move?{}", Query::Pause(true));
                 request_at(admin, &path, |_| Ok(())).await?;
             }
@@ -292,7 +300,7 @@ impl Plan {
         show_note("Waiting for the other machines to stop");
         sleep(NOTICE_TIME).await;
         let mut unconfirmed = self.silent.clone();
-        let hubs = self.others().filter(|one| one.role == Role::Site);
+        let hubs = self.others().filter(|machine| machine.role == Role::Site);
         let running = hubs.filter(|hub| !self.silent.contains(&hub.id().to_string()));
         let waits = running.map(async |hub| {
             let stopped = async {
@@ -316,7 +324,7 @@ async fn wait_for_home(dir: &Directory, me: &Machine) -> Result<String> {
         let home = reply
             .context("the node must be running. Start it, and repeat the command")
             .and_then(|reply| {
-                reply.outlook.and_then(|it| it.working_home).context(
+                reply.outlook.and_then(|outlook| outlook.working_home).context(
                     format!("no home works, so this site may lack acknowledged writes. Do what `{}` advises, and repeat the command", Advice::Status),
                 )
             });
@@ -346,7 +354,11 @@ async fn release_cluster(
             wait_for_idle_election(cluster, &silent).await?;
         }
         // Nothing else keeps a hub that has missed the end from an external cluster.
-        let closed_to = (me.is_external && !silent.is_empty()).then_some(me.region.as_str());
+        let closed_to = if me.is_external && !silent.is_empty() {
+            Some(me.region.as_str())
+        } else {
+            None
+        };
         end_election(cluster, closed_to).await?;
         unconfirmed.retain(|id| !commands.contains_key(id) && !silent.contains(id));
         unconfirmed.extend(silent);
@@ -441,7 +453,10 @@ async fn stop_nodes(dir: &Directory, me: &Machine) -> Result<()> {
     let (record, _) = dir.record()?;
     let request = &HubRequest::End(EndStep::Exit);
     // A node may have stopped in an earlier run, or may stop before its response arrives.
-    let others = record.machines.iter().filter(|one| one.key != me.key);
+    let others = record
+        .machines
+        .iter()
+        .filter(|machine| machine.key != me.key);
     join_all(others.map(|hub| dir.call_hub(hub, request))).await;
     let deadline = Instant::now() + STOP_TIMEOUT;
     while dir.try_lock()?.is_none() {

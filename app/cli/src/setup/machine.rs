@@ -400,7 +400,7 @@ pub(super) fn join(
     let joined = block_on(async |_| Ok(new.join(&token, HUB_TIMEOUT).await))?;
     if let Err(SetupError::Refused(Refusal::Unavailable(_))) = &joined {
         show_warning(
-            "if the hubs are behind a load balancer or NAT, their site needs --site-address (docs/install.md). Then use a new token, or --hub",
+            "if a site is behind a load balancer or NAT, it needs --site-address (docs/install.md). Then use a new token, or --hub",
         );
     }
     joined?;
@@ -531,7 +531,7 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
             "Changed the issuer. All running machines renew their certificates now.".to_owned()
         }
         Outcome::Updated => {
-            format!("Updated the list of hubs: {what}. Restart the node if it runs.")
+            format!("Updated the addresses of the sites: {what}. Restart the node if it runs.")
         }
         Outcome::Created => format!("Set up {what}."),
     };

@@ -49,7 +49,7 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
     };
     let call = async |limit| {
         let reply = dir.call_except(suspect, &request, limit).await?;
-        reply.record.context("the hub sent no record")
+        reply.record.context("the site sent no record")
     };
     let (before, me) = dir.record()?;
     let may_force = options.stolen && !options.former;
@@ -255,11 +255,13 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
             Advice::Recover
         ));
     }
-    let may_be_thief = |one: &&Machine| {
-        one.role == role && one.region == region && record.revoked_tokens.contains(&one.token)
+    let may_be_thief = |machine: &&Machine| {
+        machine.role == role
+            && machine.region == region
+            && record.revoked_tokens.contains(&machine.token)
     };
     let suspects = record.machines.iter().filter(may_be_thief);
-    let suspects: Vec<_> = suspects.map(|one| one.id().to_string()).collect();
+    let suspects: Vec<_> = suspects.map(|machine| machine.id().to_string()).collect();
     if !suspects.is_empty() {
         steps.push(format!(
             "These machines have joined with a token that it had: {}. Repeat this command for each one that is not yours.",

@@ -145,7 +145,9 @@ async fn list(dir: &Directory) -> Result<()> {
         } = token;
         let expires = expiry(token).unwrap_or("never".into());
         let mut line = format!("{:<13} {role:<8} {region:<16} {expires:<21}", token.id());
-        line.extend(token.is_reusable.then_some(" --reusable"));
+        if token.is_reusable {
+            line.push_str(" --reusable");
+        }
         line.extend(
             grant
                 .prefixes
@@ -193,7 +195,7 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
 pub(crate) async fn record_at_home(dir: &Directory, limit: Duration) -> Result<Record> {
     let request = HubRequest::DryRun(Box::new(HubRequest::Invite(Vec::new())));
     let record = dir.call(&request, limit).await?.record;
-    record.context("the hub sent no record")
+    record.context("the site sent no record")
 }
 
 async fn valid_tokens(dir: &Directory) -> Result<Vec<Invitation>> {
@@ -213,8 +215,10 @@ fn expiry(token: &Invitation) -> Option<String> {
 
 /// Formats Unix milliseconds, unless they are out of range.
 pub(super) fn date(ms: i64) -> Option<String> {
-    (0..DATE_MAX).contains(&ms).then(|| {
+    if (0..DATE_MAX).contains(&ms) {
         let time = UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs());
-        humantime::format_rfc3339_seconds(time).to_string()
-    })
+        Some(humantime::format_rfc3339_seconds(time).to_string())
+    } else {
+        None
+    }
 }

@@ -37,10 +37,10 @@ pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
     );
     let header = ["ETCD", "MEMBERS", "LEADER", "DATABASE", "FREE DISK"];
     lines.extend(table(header, overview.regions.iter().filter_map(etcd_row)));
-    let backup = overview.backup.iter().map(|it| {
+    let backup = overview.backup.iter().map(|backup| {
         [with_symbol(
-            it.level,
-            &format!("{}: {} ({})", it.label, it.value, it.detail),
+            backup.level,
+            &format!("{}: {} ({})", backup.label, backup.value, backup.detail),
         )]
     });
     lines.extend(table([""], backup));
@@ -133,15 +133,19 @@ pub(super) fn details(overview: &Overview) -> Vec<String> {
         ["ALL REGIONS", "NOW", "PEAK", &period],
         overview.history.charts.iter().map(chart_row),
     ));
-    let moves = overview.moves.iter().take(MOVES_SHOWN).map(|one| {
-        let time = cell(one.at_unix.map(|time| ago(time, overview.generated_unix)));
+    let moves = overview.moves.iter().take(MOVES_SHOWN).map(|past_move| {
+        let time = cell(
+            past_move
+                .at_unix
+                .map(|time| ago(time, overview.generated_unix)),
+        );
         [
-            cell(one.number),
-            with_symbol(one.level, &one.kind),
-            cell(one.from.as_ref()),
-            one.to.clone(),
+            cell(past_move.number),
+            with_symbol(past_move.level, &past_move.kind),
+            cell(past_move.from.as_ref()),
+            past_move.to.clone(),
             time,
-            one.result.clone(),
+            past_move.result.clone(),
         ]
     });
     lines.extend(table(
@@ -170,10 +174,10 @@ fn chart_row(chart: &Chart) -> [String; 4] {
         chart
             .series
             .iter()
-            .filter_map(|one| *one.values.get(index)?)
+            .filter_map(|series| *series.values.get(index)?)
             .reduce(combine)
     };
-    let values: Vec<_> = (0..chart.series.first().map_or(0, |one| one.values.len()))
+    let values: Vec<_> = (0..chart.series.first().map_or(0, |series| series.values.len()))
         .map(total)
         .collect();
     let highest = |values: &[Option<f64>]| values.iter().flatten().copied().reduce(f64::max);

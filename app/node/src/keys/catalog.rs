@@ -143,8 +143,10 @@ fn queries(index: &CatalogIndex, regions: &[String], prefix: &str, limit: usize)
         .filter_map(|scope| index.queries.of(scope))
         .flat_map(|set| set.all());
     let names = all.map(|query| match &query.definition {
-        it if it.name.is_empty() && !it.is_template() => (it.id.clone(), false),
-        it => (it.name.to_lowercase(), it.is_template()),
+        definition if definition.name.is_empty() && !definition.is_template() => {
+            (definition.id.clone(), false)
+        }
+        definition => (definition.name.to_lowercase(), definition.is_template()),
     });
     let names: BTreeMap<_, _> = names.filter(|(name, _)| name.starts_with(prefix)).collect();
     names

@@ -19,7 +19,11 @@ meridian_runtime::declare_metrics! {
 
 pub(super) fn publish(archive: &ArchiveStatus) {
     let seconds = |ms: u64| ms as f64 / 1e3;
-    let window = archive.windows.last().filter(|_| archive.is_restorable);
+    let window = if archive.is_restorable {
+        archive.windows.last()
+    } else {
+        None
+    };
     let tested = archive.last_test.as_ref().map(|test| {
         if test.failure.is_some() {
             0

@@ -135,10 +135,11 @@ fn publish_site(site: Option<&SiteStatus>, election: &ElectionStatus) {
 
 fn publish_standby(node: &NodeStatus) {
     // Only the elected hub reports a site's standby.
-    let mirror = node
-        .mirror
-        .as_ref()
-        .filter(|_| node.site.is_none() || node.is_elected());
+    let mirror = if node.site.is_none() || node.is_elected() {
+        node.mirror.as_ref()
+    } else {
+        None
+    };
     for state in STATES {
         gauge!(STATE, "state" => state.name()).set(f64::from(
             mirror.is_some_and(|mirror| mirror.state == state),
@@ -147,7 +148,11 @@ fn publish_standby(node: &NodeStatus) {
     let inactive = MirrorStatus::default();
     let status = mirror.unwrap_or(&inactive);
     let verified = status.last_verify.as_ref();
-    let usable = node.takeover.as_ref().filter(|_| node.obstacle().is_none());
+    let usable = if node.obstacle().is_none() {
+        node.takeover.as_ref()
+    } else {
+        None
+    };
     let loss = usable.and_then(|takeover| takeover.loss_seconds);
     let lag = node.standby_lag_seconds();
     // A logical copy cannot take over, so it must not count as a usable standby.

@@ -130,16 +130,17 @@ pub(crate) fn dialers(
         tls::client_config
     };
     let is_https = |url: &Endpoint| url.scheme() == Scheme::Https;
-    let config = urls
-        .iter()
-        .any(is_https)
-        .then(|| load(ca.as_deref(), identity))
-        .transpose()?
-        .map(Arc::new);
+    let config = if urls.iter().any(is_https) {
+        Some(Arc::new(load(ca.as_deref(), identity)?))
+    } else {
+        None
+    };
     let dialer = |url: Endpoint| {
-        let name = is_https(&url)
-            .then(|| ServerName::try_from(url.host().to_owned()))
-            .transpose();
+        let name = if is_https(&url) {
+            ServerName::try_from(url.host().to_owned()).map(Some)
+        } else {
+            Ok(None)
+        };
         let name = name.map_err(|_| RemoteConfigError::ServerName(url.clone()))?;
         Ok(Dialer {
             url,

@@ -205,7 +205,8 @@ impl Body for ReplyBody {
                 Ok(Some(Frame::data(bytes)))
             }
             Some(Err(error)) => Err(error),
-            None => ready!(self.stream.poll_trailers(context)).map(|it| it.map(Frame::trailers)),
+            None => ready!(self.stream.poll_trailers(context))
+                .map(|trailers| trailers.map(Frame::trailers)),
         };
         Poll::Ready(match frame {
             Ok(frame) => frame.map(Ok),

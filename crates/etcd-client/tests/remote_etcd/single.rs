@@ -357,7 +357,11 @@ async fn calls_that_wait_for_a_rebuilt_cluster_log_in_again() {
     etcd.kill(0);
     let is_disconnected = || async {
         let is_healthy = home.describe().endpoints[0].healthy;
-        (!is_healthy).then_some(()).ok_or("still healthy")
+        if !is_healthy {
+            Ok(())
+        } else {
+            Err("still healthy")
+        }
     };
     eventually(TIMEOUT, "the connections end", is_disconnected)
         .await

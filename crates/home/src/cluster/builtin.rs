@@ -107,13 +107,14 @@ impl Credentials {
     pub fn is_ended_by(&self, call: &Call) -> bool {
         let message = call.message.clone();
         match call.method {
-            Method::AuthUserDelete => {
-                decode::<pb::AuthUserDeleteRequest>(message).is_ok_and(|it| it.name == self.user)
-            }
+            Method::AuthUserDelete => decode::<pb::AuthUserDeleteRequest>(message)
+                .is_ok_and(|request| request.name == self.user),
             Method::AuthUserRevokeRole => decode::<pb::AuthUserRevokeRoleRequest>(message)
-                .is_ok_and(|it| it.name == self.user && it.role == self.role()),
+                .is_ok_and(|request| request.name == self.user && request.role == self.role()),
             Method::AuthUserChangePassword => decode::<pb::AuthUserChangePasswordRequest>(message)
-                .is_ok_and(|it| it.name == self.user && it.password != *self.password()),
+                .is_ok_and(|request| {
+                    request.name == self.user && request.password != *self.password()
+                }),
             _ => false,
         }
     }

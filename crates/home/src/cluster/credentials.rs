@@ -181,8 +181,11 @@ impl Credentials {
 
     /// Returns the former passwords of a built-in user, oldest first.
     pub(super) fn former_passwords(&self) -> Vec<Arc<String>> {
+        if !self.is_builtin() {
+            return Vec::new();
+        }
         let contents = self.contents();
-        let former = contents.lines().skip(1).filter(|_| self.is_builtin());
+        let former = contents.lines().skip(1);
         let mut former: Vec<_> = former.map(|line| Arc::new(line.to_owned())).collect();
         former.reverse();
         former
@@ -285,11 +288,11 @@ mod tests {
                 message: Default::default(),
                 metadata: Default::default(),
             };
-            ready(
-                is_right
-                    .then_some(reply)
-                    .ok_or(EtcdError::AUTH_FAILED.into()),
-            )
+            ready(if is_right {
+                Ok(reply)
+            } else {
+                Err(EtcdError::AUTH_FAILED.into())
+            })
         };
         credentials.log_in(etcd).await.is_ok()
     }

@@ -138,8 +138,10 @@ impl Users {
     pub fn changes_to(&self, target: &Self) -> Vec<UserChange> {
         let old = &self.inventory;
         let new = &target.inventory;
-        let mut changes =
-            Vec::from_iter((old.enabled && !new.enabled).then_some(UserChange::Disable));
+        let mut changes = Vec::new();
+        if old.enabled && !new.enabled {
+            changes.push(UserChange::Disable);
+        }
         // Whether a user has a password is fixed when it is added.
         let is_kept = |name: &String| {
             old.users.contains_key(name)
@@ -163,8 +165,11 @@ impl Users {
         for (name, wanted) in &new.users {
             let hash = target.passwords.get(name);
             let granted = if is_kept(name) {
-                let changed = hash.filter(|_| self.passwords.get(name) != hash).cloned();
-                changes.extend(changed.map(|hash| UserChange::SetPassword(name.clone(), hash)));
+                if let Some(hash) = hash
+                    && self.passwords.get(name) != Some(hash)
+                {
+                    changes.push(UserChange::SetPassword(name.clone(), hash.clone()));
+                }
                 &old.users[name]
             } else {
                 changes.push(UserChange::AddUser(name.clone(), hash.cloned()));
@@ -179,7 +184,9 @@ impl Users {
         let is_deleted = |name: &&String| *name != ROOT_ROLE && !new.roles.contains_key(*name);
         let deleted = old.roles.keys().filter(is_deleted);
         changes.extend(deleted.cloned().map(UserChange::DeleteRole));
-        changes.extend((new.enabled && !old.enabled).then_some(UserChange::Enable));
+        if new.enabled && !old.enabled {
+            changes.push(UserChange::Enable);
+        }
         changes
     }
 
@@ -227,7 +234,9 @@ impl Users {
                     return None;
                 }
                 granted.retain(|old| !has_range_of(old, new));
-                granted.extend(is_shared(name, new).then(|| new.clone()));
+                if is_shared(name, new) {
+                    granted.insert(new.clone());
+                }
             }
             UserChange::Revoke(name, range) => {
                 roles.get_mut(name)?.retain(|old| !has_range_of(old, range));

@@ -117,7 +117,9 @@ impl PendingPuts {
         {
             for (lease, count) in &puts.0 {
                 let left = self.by_lease.remove(lease).unwrap_or(*count) - count;
-                self.by_lease.extend((left > 0).then_some((*lease, left)));
+                if left > 0 {
+                    self.by_lease.insert(*lease, left);
+                }
             }
             self.finished.pop_front();
         }

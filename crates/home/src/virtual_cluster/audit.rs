@@ -311,7 +311,11 @@ pub fn created_revision(method: Method, response: &[u8]) -> Option<Revision> {
         Method::KvTxn => txn_has_written(response, TXN_DEPTH_MAX),
         _ => true,
     };
-    header_revision(response).filter(|_| has_written)
+    if has_written {
+        header_revision(response)
+    } else {
+        None
+    }
 }
 
 fn txn_has_written(response: &[u8], depth: u32) -> bool {

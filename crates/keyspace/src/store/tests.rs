@@ -524,7 +524,9 @@ pub(super) fn check_history(
     let live = model.state(model.revision());
     assert_eq!(keyspace.len(), live.len());
     for lease in (1..8).map(LeaseId::new) {
-        let leased = live.values().filter(|it| it.fields().lease == lease);
+        let leased = live
+            .values()
+            .filter(|record| record.fields().lease == lease);
         assert_eq!(keyspace.lease_len(lease), leased.count());
     }
 }

@@ -131,7 +131,7 @@ impl<'a> Overlay<'a> {
             mod_revision: revision,
             version: old.version.saturating_add(1),
         }));
-        let previous = previous.filter(|_| op.prev_kv);
+        let previous = if op.prev_kv { previous } else { None };
         Ok(OpResult::Put { revision, previous })
     }
 

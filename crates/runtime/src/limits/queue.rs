@@ -244,7 +244,9 @@ impl State {
         for group in origin.groups() {
             let before = self.groups.remove(&group).unwrap_or(0);
             let after = before.saturating_add_signed(change);
-            self.groups.extend((after > 0).then_some((group, after)));
+            if after > 0 {
+                self.groups.insert(group, after);
+            }
             if before > 0 && after > 0 {
                 return;
             }

@@ -15,7 +15,7 @@ const CA_PREFIX: &str = "Meridian nodes CA ";
 pub(super) fn is_endorsement(certificate: &CertificateDer<'_>) -> bool {
     let is_for_nodes = |name: &X509Name<'_>| {
         name.iter_common_name()
-            .any(|it| it.as_slice().starts_with(CA_PREFIX.as_bytes()))
+            .any(|attribute| attribute.as_slice().starts_with(CA_PREFIX.as_bytes()))
     };
     parse_x509_certificate(certificate)
         .ok()
@@ -25,7 +25,8 @@ pub(super) fn is_endorsement(certificate: &CertificateDer<'_>) -> bool {
 /// Removes the paths to further roots from a machine's chain. Java's `SunX509` accepts only a linear one.
 pub(super) fn keep_first_path(chain: &mut Vec<CertificateDer<'static>>) {
     let mut seen = HashSet::new();
-    chain.retain(|it| {
-        common_name(it).is_none_or(|name| !name.starts_with(CA_PREFIX) || seen.insert(name))
+    chain.retain(|certificate| {
+        common_name(certificate)
+            .is_none_or(|name| !name.starts_with(CA_PREFIX) || seen.insert(name))
     });
 }

@@ -138,24 +138,24 @@ async fn self_signed_certificate_is_accepted_if_it_is_trusted_and_valid() {
     assert!(refusal(&issued, &other.cert).await.contains("Add the CA"));
     for (id, fix) in [
         (
-            self_signed(&dir, "old", |it| {
-                it.not_after = rcgen::date_time_ymd(2000, 1, 1)
+            self_signed(&dir, "old", |params| {
+                params.not_after = rcgen::date_time_ymd(2000, 1, 1)
             }),
             "Renew",
         ),
         (
-            self_signed(&dir, "early", |it| {
-                it.not_before = rcgen::date_time_ymd(3000, 1, 1)
+            self_signed(&dir, "early", |params| {
+                params.not_before = rcgen::date_time_ymd(3000, 1, 1)
             }),
             "Correct the clock",
         ),
         (
-            self_signed(&dir, "unnamed", |it| it.subject_alt_names.clear()),
+            self_signed(&dir, "unnamed", |params| params.subject_alt_names.clear()),
             "as a subjectAltName",
         ),
         (
-            self_signed(&dir, "client", |it| {
-                it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth]
+            self_signed(&dir, "client", |params| {
+                params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth]
             }),
             "serverAuth",
         ),

@@ -113,12 +113,14 @@ impl CatalogIndex {
     /// See [`Extension::token`].
     pub fn token(&self, secret: Option<&str>) -> Token {
         let extension = self.extension.as_ref();
-        extension.map_or(Token::NotNeeded, |it| it.token(secret))
+        extension.map_or(Token::NotNeeded, |extension| extension.token(secret))
     }
 
     /// See [`Extension::last_grant`].
     pub(crate) fn last_grant(&self) -> u64 {
-        self.extension.as_ref().map_or(0, |it| it.last_grant())
+        self.extension
+            .as_ref()
+            .map_or(0, |extension| extension.last_grant())
     }
 
     /// Wakes the waiters for `topic` when the revision is complete.

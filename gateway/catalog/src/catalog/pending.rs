@@ -162,8 +162,9 @@ impl Pending {
         self.hidden.remove(key);
         self.bytes -= change.bytes();
         let rest = self.bytes_by_client.remove(&change.client).unwrap_or(0) - change.bytes();
-        self.bytes_by_client
-            .extend((rest > 0).then_some((change.client, rest)));
+        if rest > 0 {
+            self.bytes_by_client.insert(change.client, rest);
+        }
     }
 
     /// Records that the log has the registration `stored` of a key, at `revision`.

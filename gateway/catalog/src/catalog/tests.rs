@@ -295,7 +295,9 @@ fn gateways_converge_on_the_last_registration_or_removal() {
                 (3, _) => gateways[random.usize(..3)].receive(&gateway.pending()),
                 (4, _) => {
                     let writes = home.transaction(&gateway.pending());
-                    log.extend((!writes.is_empty()).then(|| (home.write_bytes(&writes), writes).1));
+                    if !writes.is_empty() {
+                        log.push((home.write_bytes(&writes), writes).1);
+                    }
                 }
                 (5, _) => gateway.catalog.rebuild(&gateway.keyspace),
                 (6 | 7, _) => {

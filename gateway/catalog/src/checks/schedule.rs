@@ -233,7 +233,11 @@ impl Checks {
         let update = CheckUpdate {
             registered: check.stamp.registered,
             // A delayed write must not apply if a later heartbeat has made another gateway the runner.
-            expected_runner: (!heartbeat || due > now).then(|| own_name.to_owned()),
+            expected_runner: if !heartbeat || due > now {
+                Some(own_name.to_owned())
+            } else {
+                None
+            },
             result: Some((status, output)),
             due,
         };

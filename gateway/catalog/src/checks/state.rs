@@ -288,8 +288,11 @@ impl CheckState {
     /// When the TTL expires. `None` if the check has no TTL, has already expired, or does not run on this gateway.
     pub(super) fn expires_at(&self) -> Option<Instant> {
         let ttl = self.record.definition.ttl;
-        (self.runs_here && ttl > 0 && !self.expired)
-            .then(|| self.ttl_started_at + to_duration(ttl) + self.grace)
+        if self.runs_here && ttl > 0 && !self.expired {
+            Some(self.ttl_started_at + to_duration(ttl) + self.grace)
+        } else {
+            None
+        }
     }
 
     /// Returns the action that is due. The caller must end a probe or alias with [`Self::finish_run`] or

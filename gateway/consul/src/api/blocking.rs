@@ -89,7 +89,9 @@ impl<'a> ReadOptions<'a> {
                 max_stale.map_or(Level::Serializable, Level::Bounded),
                 "stale",
             )
-        } else if let Some(level) = stale_default.filter(|_| !request.has("leader")) {
+        } else if let Some(level) = stale_default
+            && !request.has("leader")
+        {
             (level, "stale")
         } else {
             (Level::Linearizable, "leader")

@@ -166,10 +166,11 @@ impl ApiRequest {
 
     fn with_authorizer(&self, authorizer: Authorizer) -> Permissions<'_> {
         // The agent's endpoints ignore `dc`, so it must not select the rules either.
-        let region = self
-            .region()
-            .ok()
-            .filter(|_| !self.path.starts_with("/v1/agent/"));
+        let region = if self.path.starts_with("/v1/agent/") {
+            None
+        } else {
+            self.region().ok()
+        };
         Permissions {
             request: self,
             region: region.unwrap_or_else(|| self.store.region.clone()),

@@ -95,7 +95,11 @@ pub(super) async fn get(request: &ApiRequest) -> Result<Response> {
 
 /// Returns the name that `query` rules apply to. An unnamed query has none.
 fn acl_name(definition: &Definition) -> Option<&str> {
-    (!definition.name.is_empty() || definition.is_template()).then_some(&definition.name)
+    if !definition.name.is_empty() || definition.is_template() {
+        Some(&definition.name)
+    } else {
+        None
+    }
 }
 
 fn require_write(
@@ -153,7 +157,9 @@ fn require_room(request: &ApiRequest, scope: Option<&str>, definition: &Definiti
 fn show(request: &ApiRequest, query: &PreparedQuery) -> Result<Value> {
     let permissions = request.permissions();
     let is_manager = permissions.is_manager();
-    if let Some(name) = acl_name(&query.definition).filter(|_| !is_manager) {
+    if let Some(name) = acl_name(&query.definition)
+        && !is_manager
+    {
         permissions.require(Resource::Query, name, Access::Read)?;
     }
     Ok(redacted(query, is_manager))
@@ -190,11 +196,12 @@ pub(super) async fn create(request: &ApiRequest) -> Result<Response> {
     let plan = |draft: &mut Draft| {
         let id = &definition.id;
         // Such an id must not replace or hide a query of any region.
-        for region in keeps_id
-            .then(|| request.store.known_regions())
-            .iter()
-            .flatten()
-        {
+        let regions = if keeps_id {
+            request.store.known_regions()
+        } else {
+            Default::default()
+        };
+        for region in &regions {
             for scope in [Some(region.as_str()), None] {
                 let is_taken = draft.exists(&keys::query(scope, id))
                     || draft.exists(&keys::query_name(scope, id));
@@ -257,7 +264,11 @@ fn put(
     definition: &Definition,
 ) -> Result<()> {
     let store = &request.store;
-    let scope = scope.filter(|_| !definition.meridian.global);
+    let scope = if definition.meridian.global {
+        None
+    } else {
+        scope
+    };
     require_write(&request.permissions(), definition, scope.is_none())?;
     require_room(request, scope, definition)?;
     let id = &definition.id;
@@ -420,7 +431,12 @@ pub(super) async fn execute(request: &ApiRequest) -> Result<Response> {
             || store
                 .catalog
                 .read(|catalog| catalog.is_discarded(options.index, index));
-        let Some(waiter) = waiter.filter(|_| !has_changed && !options.must_return()) else {
+        let waiter = if has_changed || options.must_return() {
+            None
+        } else {
+            waiter
+        };
+        let Some(waiter) = waiter else {
             let response = render(&query, &result, &QueryMeta::new(&options, &view));
             return Ok(options.add_headers(response, &view, index));
         };

@@ -119,7 +119,9 @@ impl From<ApiError> for Response {
 pub(super) fn append_array<'a>(json: &mut Vec<u8>, items: impl Iterator<Item = &'a [u8]>) {
     json.push(b'[');
     for (position, item) in items.enumerate() {
-        json.extend((position > 0).then_some(b','));
+        if position > 0 {
+            json.push(b',');
+        }
         json.extend_from_slice(item);
     }
     json.push(b']');

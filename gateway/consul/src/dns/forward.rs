@@ -128,7 +128,11 @@ async fn over_tcp(packet: &[u8], to: SocketAddr) -> Option<Vec<u8>> {
     let length = stream.read_u16().await.ok()?;
     let mut reply = vec![0; usize::from(length)];
     stream.read_exact(&mut reply).await.ok()?;
-    (reply.len() >= 12 && reply[..2] == packet[..2]).then_some(reply)
+    if reply.len() >= 12 && reply[..2] == packet[..2] {
+        Some(reply)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

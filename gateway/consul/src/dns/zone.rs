@@ -152,7 +152,11 @@ impl Zone {
                 },
             ),
         };
-        (reply.code == ResponseCode::NoError || !self.config.recursion).then_some((kind, reply))
+        if reply.code == ResponseCode::NoError || !self.config.recursion {
+            Some((kind, reply))
+        } else {
+            None
+        }
     }
 
     /// Returns `None` if the name is in none of the zone's domains.
@@ -194,10 +198,12 @@ impl Zone {
     fn authorizer(&self, token: Option<&str>) -> Option<Authorizer> {
         let acl = &self.config.acl;
         let token = token.or(acl.dns_token.as_deref());
-        (self.ready)().then(|| {
+        if (self.ready)() {
             self.catalog
                 .read(|index| Records::of(index).acls.resolve(acl, token))
-        })?
+        } else {
+            None
+        }
     }
 
     fn reverse(&self, owner: &Name, address: IpAddr) -> Reply {
@@ -258,11 +264,19 @@ impl Lookup<'_> {
             }
             Subject::Connect(name) => (
                 "service",
-                self.service(name, None, RegionIndex::connect_instances)
-                    .filter(|_| {
-                        self.authorizer
-                            .allows(self.region, Resource::Service, name, Access::Read)
-                    }),
+                match self.service(name, None, RegionIndex::connect_instances) {
+                    Some(reply)
+                        if self.authorizer.allows(
+                            self.region,
+                            Resource::Service,
+                            name,
+                            Access::Read,
+                        ) =>
+                    {
+                        Some(reply)
+                    }
+                    Some(_) | None => None,
+                },
             ),
             Subject::Node(name) => ("node", self.node(&name)),
             Subject::Query(name) => ("query", self.query(&name)),
@@ -394,7 +408,8 @@ impl Lookup<'_> {
             .read(|index| index.queries.resolve(self.region, name))
         {
             Err(ResolveError::TemplateById) => return Some(Reply::new(ResponseCode::ServFail)),
-            result => result.ok().filter(|_| self.region_exists())?,
+            Ok(query) if self.region_exists() => query,
+            Ok(_) | Err(_) => return None,
         };
         let options = QueryOptions {
             region: self.region,

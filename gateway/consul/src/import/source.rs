@@ -77,7 +77,9 @@ impl Source {
             );
             regions.insert(name.to_owned(), region.to_owned());
             let mut omit = |count: usize, what: &str| {
-                omissions.extend((count > 0).then(|| format!("{name}: {count} {what}")));
+                if count > 0 {
+                    omissions.insert(format!("{name}: {count} {what}"));
+                }
             };
             for (what, path) in UNSUPPORTED {
                 let listed = client

@@ -236,11 +236,11 @@ impl FaultyHome {
             Method::KvTxn => TxnRequest::decode(message).is_ok_and(|txn| txn.is_serializable()),
             _ => false,
         };
-        let lagging = self
-            .lagging_member
-            .lock()
-            .clone()
-            .filter(|_| is_serializable);
+        let lagging = if is_serializable {
+            self.lagging_member.lock().clone()
+        } else {
+            None
+        };
         lagging.unwrap_or_else(|| self.home.clone())
     }
 
@@ -301,7 +301,9 @@ impl Home for FaultyHome {
             std::future::pending::<()>().await;
         }
         let txn_error = *self.txn_error.lock();
-        if let Some(txn_error) = txn_error.filter(|_| call.method == Method::KvTxn) {
+        if let Some(txn_error) = txn_error
+            && call.method == Method::KvTxn
+        {
             return Err(CallError::rejected(txn_error.into()));
         }
         let is_linearizable_range = call.method == Method::KvRange

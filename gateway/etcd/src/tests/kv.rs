@@ -456,7 +456,10 @@ async fn range_stream_equals_range_for_every_option_revision_and_home() {
                     };
                     option(&mut read);
                     let describe = |status: Status| (status.code(), status.message().to_owned());
-                    let range = kv.range(read.clone()).await.map(|it| it.into_inner());
+                    let range = kv
+                        .range(read.clone())
+                        .await
+                        .map(|response| response.into_inner());
                     let stream = merged_stream(&mut kv, read.clone()).await;
                     assert_eq!(
                         stream.map_err(describe),

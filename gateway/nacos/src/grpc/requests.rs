@@ -29,6 +29,7 @@ use crate::{
     wire::{Message, Text, append_json},
 };
 
+/// The start of a successful response, for responses whose other fields are already encoded.
 const SUCCESS: &[u8] = br#"{"resultCode":200,"errorCode":0,"success":true"#;
 
 /// Some clients lose a notification that overtakes the response to their `ConfigBatchListenRequest`.
@@ -124,9 +125,10 @@ pub(super) fn failure(method: Option<&Method>, Error { kind, message, .. }: &Err
         kind,
         Kind::Loading | Kind::NotSetUp | Kind::Unreadable | Kind::Refused
     );
-    let response = method
-        .filter(|_| !is_general)
-        .map_or("ErrorResponse", |it| it.response);
+    let response = match method {
+        Some(method) if !is_general => method.response,
+        Some(_) | None => "ErrorResponse",
+    };
     let result = if *kind == Kind::Refused { 400 } else { 500 };
     let mut fields = json!({"resultCode": result, "errorCode": kind.code(), "success": false, "message": message});
     // Clients with strict types need the fields that Java cannot leave out.
@@ -146,12 +148,26 @@ fn success() -> Vec<u8> {
     [SUCCESS, b"}"].concat()
 }
 
-/// `fields` must not be empty. They take about `bytes`.
+/// Encodes a successful response with the additional `fields`, which take about `bytes` bytes.
 fn success_with(fields: &impl Serialize, bytes: usize) -> Vec<u8> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Success<T> {
+        result_code: u16,
+        error_code: u16,
+        success: bool,
+        #[serde(flatten)]
+        fields: T,
+    }
+
+    let response = Success {
+        result_code: 200,
+        error_code: 0,
+        success: true,
+        fields,
+    };
     let mut json = Vec::with_capacity(256 + bytes + bytes / 8);
-    json.extend_from_slice(SUCCESS);
-    append_json(&mut json, fields);
-    json[SUCCESS.len()] = b',';
+    append_json(&mut json, &response);
     json
 }
 

@@ -247,7 +247,7 @@ async fn search(call: &Call<'_>, request: &Request) -> Result<Response> {
     limits::reserve_response(
         shown
             .iter()
-            .map(|(_, it)| 2 * it.fields().value.len() + 1024)
+            .map(|(_, record)| 2 * record.fields().value.len() + 1024)
             .sum(),
         ResponseKind::Other,
     )?;
@@ -353,7 +353,9 @@ pub(super) async fn poll(call: &Call<'_>, request: &Request) -> Result<Response>
         .await;
         changed.extend(first.ok().flatten().flatten());
     }
-    changed.extend((!changed.is_empty()).then_some('\n'));
+    if !changed.is_empty() {
+        changed.push('\n');
+    }
     Ok(text_response(changed))
 }
 

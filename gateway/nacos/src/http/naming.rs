@@ -142,7 +142,7 @@ pub(super) async fn heartbeat(call: &Call<'_>, request: &Request) -> Result<Resp
     };
     let mut meta = naming::heartbeat(call, &service, &instance)
         .await?
-        .map(|it| it.record.meta.clone());
+        .map(|registered| registered.record.meta.clone());
     if meta.is_none() && !text.is_empty() {
         meta = Some(instance::metadata(instance.metadata.as_ref())?);
         naming::register_for_heartbeats(call, &service, &instance).await?;
@@ -192,9 +192,9 @@ pub(super) async fn instance(call: &Call<'_>, request: &Request) -> Result<Respo
     let service = service_name(request)?;
     let wanted = described(request)?;
     let mut listing = registered(call, &service, names::cluster(&wanted.cluster_name)?).await?;
-    listing
-        .instances
-        .retain(|it| *it.address() == *wanted.ip && it.service.record.port == wanted.port);
+    listing.instances.retain(|instance| {
+        *instance.address() == *wanted.ip && instance.service.record.port == wanted.port
+    });
     ensure!(
         !listing.instances.is_empty(),
         NotFound,
@@ -240,10 +240,10 @@ pub(super) async fn service_names(call: &Call<'_>, request: &Request) -> Result<
 /// Lists the services of all groups.
 pub(super) async fn all_services(call: &Call<'_>, request: &Request) -> Result<Response> {
     let namespace = names::namespace(request.text("namespaceId"))?;
-    let is_wanted = |it: &ServiceName| {
-        it.namespace == namespace
-            && it.name.contains(request.text("serviceNameParam"))
-            && it.group.contains(request.text("groupNameParam"))
+    let is_wanted = |service: &ServiceName| {
+        service.namespace == namespace
+            && service.name.contains(request.text("serviceNameParam"))
+            && service.group.contains(request.text("groupNameParam"))
     };
     let mut all = listing::services(call, is_wanted).await?;
     if request.flag("hasIpCount")? == Some(true) {
@@ -255,7 +255,7 @@ pub(super) async fn all_services(call: &Call<'_>, request: &Request) -> Result<R
         let instances = registered(call, &service, "").await?.instances;
         let healthy = instances
             .iter()
-            .filter(|it| Host::of(call.store, it).is_healthy)
+            .filter(|instance| Host::of(call.store, instance).is_healthy)
             .count();
         list.push(json!({"name": service.name, "groupName": service.group, "ipCount": instances.len(), "healthyInstanceCount": healthy}));
         limits::reserve_response(list.len() << 10, ResponseKind::Other)?;
@@ -277,7 +277,7 @@ pub(super) async fn service(call: &Call<'_>, request: &Request) -> Result<Respon
     let settings = settings.unwrap_or_default();
     let clusters: BTreeSet<_> = instances
         .iter()
-        .map(|it| &Host::of(call.store, it).cluster)
+        .map(|instance| &Host::of(call.store, instance).cluster)
         .collect();
     let describe = |name| json!({"name": name, "healthChecker": {"type": "TCP"}, "metadata": {}});
     Ok(json_response(&json!({

@@ -215,7 +215,7 @@ impl Request {
     pub(super) fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
-            .and_then(|it| it.to_str().ok())
+            .and_then(|value| value.to_str().ok())
             .unwrap_or_default()
     }
 
@@ -240,7 +240,7 @@ impl Request {
     }
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
-        let given = Some(self.text(name)).filter(|it| !it.is_empty());
+        let given = Some(self.text(name)).filter(|text| !text.is_empty());
         given
             .map(str::parse)
             .transpose()

@@ -216,7 +216,7 @@ impl Server {
         let (path, field) = endpoint[usize::from(self.is_v3)];
         let mut all = Vec::new();
         for number in 1..=PAGES_MAX {
-            let [number, size] = [number, PAGE_SIZE].map(|it| it.to_string());
+            let [number, size] = [number, PAGE_SIZE].map(|value| value.to_string());
             let response = self
                 .get(
                     endpoint,
@@ -260,9 +260,9 @@ impl Server {
         };
         for namespace in self.list(NAMESPACES, &[]).await? {
             let id = or_default(text(&namespace["namespace"]), PUBLIC).to_owned();
-            contents
-                .namespaces
-                .extend(wanted.is_empty().then(|| id.clone()));
+            if wanted.is_empty() {
+                contents.namespaces.push(id.clone());
+            }
             if id != PUBLIC && contents.namespaces.contains(&id) {
                 let title = or_default(text(&namespace["namespaceShowName"]), &id);
                 let fields = [

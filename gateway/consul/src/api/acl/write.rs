@@ -103,7 +103,11 @@ impl Input {
         }
         if kind == Kind::Token {
             record.roles = resolve(request, Kind::Role, &self.roles)?;
-            record.local_to = self.local.then(|| request.region()).transpose()?;
+            record.local_to = if self.local {
+                Some(request.region()?)
+            } else {
+                None
+            };
             (record.name, record.created) = (self.secret_id.clone(), acl::now());
             record.expires = self.expiration(record.created)?;
             return Ok(record);
