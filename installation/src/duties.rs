@@ -29,6 +29,7 @@
 
 mod arbiter;
 pub(crate) mod exchange;
+mod former_arbiter;
 mod hub_machine;
 mod member;
 mod readiness;
@@ -65,6 +66,7 @@ pub(crate) use self::hub_machine::HubMachine;
 use self::{
     arbiter::drive::Arbiter,
     exchange::drive::Exchange,
+    former_arbiter::drive::FormerArbiter,
     member::{
         drive::Member,
         plan::REMOVAL_TIMEOUT,
@@ -323,6 +325,7 @@ impl Driver {
         self.spawn("certificate", Certificate::new(local.clone()), &tasks);
         if let Ok(hub) = self.as_hub() {
             self.spawn("record", RecordUpkeep::new(hub.clone()), &tasks);
+            self.spawn("former-arbiter", FormerArbiter::new(hub.clone()), &tasks);
             self.spawn("arbiter", Arbiter::new(hub), &tasks);
         }
         let departure = tokio::select! {

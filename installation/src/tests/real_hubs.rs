@@ -4,6 +4,7 @@
 //! lengths, so a seed does not repeat these runs packet by packet.
 
 mod arbiter;
+mod bucket;
 mod data;
 mod hub;
 mod status;

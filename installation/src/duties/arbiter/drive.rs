@@ -128,35 +128,24 @@ impl Arbiter {
         Ok((silent, responding))
     }
 
-    /// Returns a new object in the bucket at `address`. A repeated attempt of a change gets the same object.
-    async fn prepare(&mut self, address: &BucketAddress) -> Result<ArbiterBucket> {
+    /// Returns the object that is to become the arbiter, if the bucket at `address` has passed a probe recently.
+    fn recently_prepared(&self, address: &BucketAddress) -> Option<ArbiterBucket> {
+        let (bucket, probed) = self.prepared.as_ref()?;
+        let is_valid = bucket.address == *address && probed.elapsed() < PROBE_VALIDITY;
+        is_valid.then(|| bucket.clone())
+    }
+
+    /// Probes the bucket at `address`, and creates a new object in it. A repeated attempt of a change uses the same object.
+    async fn prepare(&mut self, address: &BucketAddress) -> Result<()> {
         let bucket = match &self.prepared {
-            Some((bucket, _)) if bucket.address != *address => ArbiterBucket::new(address.clone()),
-            Some((bucket, probed)) if probed.elapsed() < PROBE_VALIDITY => {
-                return Ok(bucket.clone());
-            }
-            Some((bucket, _)) => bucket.clone(),
-            None => ArbiterBucket::new(address.clone()),
+            Some((bucket, _)) if bucket.address == *address => bucket.clone(),
+            Some(_) | None => ArbiterBucket::new(address.clone()),
         };
         let client = self.machine.hub.open_bucket(&bucket);
         let prepared = client.prepare().await.map_err(Error::msg);
         prepared.with_context(|| format!("cannot use {} (arbiter.url)", address.url))?;
-        self.prepared = Some((bucket.clone(), Instant::now()));
-        Ok(bucket)
-    }
-
-    /// Tries to close the bucket that a recovery has abandoned. Returns whether the bucket is closed now.
-    async fn close_abandoned(&self, record: &Record) -> bool {
-        let Some(bucket) = &record.abandoned_bucket else {
-            return true;
-        };
-        let client = self.machine.hub.open_bucket(bucket);
-        let result = client.close().await;
-        if let Err(error) = &result {
-            let url = &bucket.address.url;
-            tracing::info!(url, error, "cannot close the former arbiter");
-        }
-        result.is_ok()
+        self.prepared = Some((bucket, Instant::now()));
+        Ok(())
     }
 }
 
@@ -223,12 +212,13 @@ impl Duty for Arbiter {
         let facts = facts.as_ref().context("this hub does not serve the home")?;
         let seen = &facts.record;
         let mut new_bucket = None;
-        match &step {
-            Step::UseBucket(address) => new_bucket = Some(self.prepare(address).await?),
-            Step::CloseAbandoned { is_last } if !self.close_abandoned(seen).await && !is_last => {
-                return Ok(());
+        if let Step::UseBucket(address) = &step {
+            new_bucket = self.recently_prepared(address);
+            // The probe takes seconds, in which the operator may take the change back. So the step ends after the probe,
+            // and the plan decides again before the arbiter in use is closed.
+            if new_bucket.is_none() {
+                return self.prepare(address).await;
             }
-            _ => {}
         }
         let mut commit = Commit::Normal;
         if matches!(step, Step::UseBucket(_) | Step::UseCluster | Step::Drop)
@@ -260,7 +250,6 @@ impl Duty for Arbiter {
                 Step::MoveSeat { from, to } => record.move_seat(from, to),
                 Step::FoundCluster => record.replace_arbiter(&local.me.key, &facts.responding),
                 Step::DissolveCluster => record.dissolve_arbiter_cluster(),
-                Step::CloseAbandoned { .. } => record.abandoned_bucket = None,
             }
             Ok(())
         };

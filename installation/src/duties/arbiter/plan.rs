@@ -32,13 +32,6 @@ const VACANT_AFTER: Duration = Duration::from_secs(15);
 /// new arbiter also gets this long to form.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// The time between two attempts to close an abandoned bucket. A failure is not reported as a problem, because the bucket
-/// may be gone for good.
-const ABANDONED_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The home gives an abandoned bucket up after this many attempts, which is one day.
-const ABANDONED_ATTEMPTS_MAX: u32 = 2_880;
-
 pub(crate) struct Facts {
     pub(crate) record: Arc<Record>,
     /// The holders of seats whose member is not a voter in a quorum.
@@ -74,19 +67,12 @@ pub(crate) enum Step {
     FoundCluster,
     /// Stops the members of a cluster that has never been used.
     DissolveCluster,
-    /// Closes the bucket that a recovery has abandoned. With `is_last`, the bucket is deleted from the record even if
-    /// closing fails.
-    CloseAbandoned {
-        is_last: bool,
-    },
 }
 
 #[derive(Default)]
 pub(crate) struct Planner {
     generation: i64,
     silent_since: Vec<(PublicKey, Instant)>,
-    /// The number of attempts to close the abandoned bucket, and the time of the last attempt.
-    abandoned_attempts: Option<(u32, Instant)>,
 }
 
 /// Whether the members have to be probed. They need not be if the cluster is in use and no seat has a spare, because no
@@ -105,9 +91,6 @@ impl Planner {
             return Next::Idle;
         };
         self.note_silence(facts, now);
-        if let Some(step) = self.close_abandoned(&facts.record, now) {
-            return Next::Do(step);
-        }
         // Repair the cluster in use first, because a change to another arbiter can wait for a long time.
         if facts.record.uses_arbiter_cluster
             && !facts.is_closed
@@ -131,21 +114,6 @@ impl Planner {
             let known = before.iter().find(|(known, _)| known == key).cloned();
             self.silent_since.push(known.unwrap_or((key.clone(), now)));
         }
-    }
-
-    fn close_abandoned(&mut self, record: &Record, now: Instant) -> Option<Step> {
-        if record.abandoned_bucket.is_none() {
-            self.abandoned_attempts = None;
-            return None;
-        }
-        let attempts = match self.abandoned_attempts {
-            Some((_, last)) if now - last < ABANDONED_INTERVAL => return None,
-            Some((attempts, _)) => attempts + 1,
-            None => 1,
-        };
-        self.abandoned_attempts = Some((attempts, now));
-        let is_last = attempts >= ABANDONED_ATTEMPTS_MAX;
-        Some(Step::CloseAbandoned { is_last })
     }
 
     fn towards_cluster(&self, facts: &Facts, now: Instant) -> Next<Step> {

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use meridian_bucket::ConditionalStore;
 use tokio::time::{Instant, sleep};
 
-use super::{Installation, run};
+use super::{Installation, bucket::Condition, run};
 use crate::{
     Edit, Role,
     settings::progress::{MachineReport, RolloutProgress},
@@ -200,6 +201,60 @@ fn former_home_that_a_recovery_has_left_out_gets_no_lease_from_its_bucket() -> R
             "{former:?}"
         );
         world.lose(&[0]);
+        Ok(())
+    })
+}
+
+/// The former home may still run, and would get its lease back 4.4 s after the bucket has returned.
+#[test]
+fn bucket_that_was_down_during_a_recovery_is_closed_before_it_can_grant_a_lease() -> Result<()> {
+    for outage in [secs(5), secs(20), secs(200)] {
+        run(Shape(&[1, 1], false), async move |installation| {
+            let world = installation.world;
+            installation.set_bucket(0, Some(FIRST))?;
+            installation.expect_arbiter(InUse::Bucket(FIRST)).await?;
+            let record = world.lock().driver(1).context("it does not run")?.record();
+            let object = &record.bucket.as_ref().context("no bucket")?.object;
+            let bucket = world.lock().data().bucket.clone();
+            bucket.set(Condition::Down);
+            world.lose(&[0]);
+            sleep(secs(10)).await;
+            world.recover(1).await?;
+            installation.expect_home("eu").await?;
+            sleep(outage).await;
+
+            bucket.set(Condition::Healthy);
+            sleep(secs(2)).await;
+            let stored = bucket.get(object).await.map_err(anyhow::Error::msg)?;
+            let contents = stored.and_then(|stored| stored.contents);
+            let text = String::from_utf8(contents.context("no object")?.to_vec())?;
+            ensure!(text.contains(r#""closed""#), "after {outage:?}: {text}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn change_that_is_taken_back_during_the_probe_leaves_the_arbiter_alone() -> Result<()> {
+    run(Shape(&[1, 1], true), async |installation| {
+        let world = installation.world;
+        installation.expect_arbiter(InUse::Cluster).await?;
+        let driver = world.lock().driver(0).context("it does not run")?;
+        let before = driver.record().arbiter_in_use();
+        let bucket = world.lock().data().bucket.clone();
+        bucket.set(Condition::Slow(secs(2)));
+        for (url, seconds) in [(Some(FIRST), 5), (None, 60)] {
+            installation.set_bucket(0, url)?;
+            for _ in 0..seconds {
+                installation.accept_settings();
+                sleep(secs(1)).await;
+            }
+        }
+        ensure!(
+            driver.record().arbiter_in_use() == before,
+            "it was replaced"
+        );
         Ok(())
     })
 }

@@ -24,6 +24,7 @@ use meridian_runtime::{TaskGroup, simulation::Process};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::bucket::FakeBucket;
 use crate::{
     etcd::{Kind, api::PROBE_TIMEOUT},
     tests::state::{Env, State},
@@ -36,7 +37,7 @@ pub(in crate::tests) struct Data {
     /// The directory for the files that the hubs read and write themselves.
     pub(super) dir: tempfile::TempDir,
     /// One store serves as every bucket, because no two objects have the same name.
-    pub(super) bucket: Arc<dyn meridian_bucket::ConditionalStore>,
+    pub(super) bucket: Arc<FakeBucket>,
     /// The embedded homes, by the index of their cluster.
     servers: BTreeMap<usize, Server>,
     /// The copies of the disks, by the index of their write.
@@ -57,7 +58,7 @@ impl Data {
             // Prefer a file system in memory. Virtual time stands still during each sync of a file, which takes much
             // longer on a disk.
             dir: tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?,
-            bucket: meridian_bucket::in_memory(),
+            bucket: Arc::new(FakeBucket::new()),
             servers: BTreeMap::new(),
             disks: BTreeMap::new(),
             started: Instant::now(),
