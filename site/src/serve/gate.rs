@@ -77,7 +77,7 @@ use self::{
     waiting::WaitingCalls,
 };
 use crate::{
-    config::SiteConfig,
+    config::CurrentConfig,
     load::ClusterLoad,
     role::authority::Publisher,
     serve::standbys::{Condition, Standbys},
@@ -143,7 +143,8 @@ pub(crate) struct Gate {
     pub(crate) leases: Leases,
     is_managed: bool,
     send_grace: Duration,
-    failover_timeout: Duration,
+    /// The newest configuration. The time that a failover takes changes with the arbiter.
+    config: CurrentConfig,
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
     writes_in_flight: watch::Sender<usize>,
@@ -158,7 +159,7 @@ pub(crate) struct Gate {
 
 impl Gate {
     pub(crate) fn new(
-        config: &SiteConfig,
+        config: &CurrentConfig,
         authority: Arc<Publisher>,
         (etcd, uplink): (Arc<UserLayer>, Uplink),
         standbys: Arc<Standbys>,
@@ -179,7 +180,7 @@ impl Gate {
             audit,
             is_managed: config.is_managed,
             send_grace: config.timeouts.send_grace,
-            failover_timeout: config.failover_timeout(),
+            config: config.clone(),
             standby_request_bytes: AtomicUsize::new(ASSUMED_REQUEST_BYTES),
             writes_in_flight: watch::Sender::new(0),
             has_cancelled_lock: AtomicBool::new(false),
@@ -328,7 +329,7 @@ impl Home for Gate {
     }
 
     fn failover_timeout(&self) -> Duration {
-        self.failover_timeout
+        self.config.failover_timeout()
     }
 
     fn describe(&self) -> HomeStatus {
