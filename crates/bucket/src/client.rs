@@ -224,6 +224,9 @@ pub fn explain(error: &Error, ca_setting: &str) -> String {
     }
     if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
         format!("{text}. Name the server's CA with {ca_setting}")
+    } else if text.contains("/latest/api/token") {
+        // Without a key in the environment, the library asks EC2's metadata service for the machine's role.
+        format!("{text}. Outside EC2, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
     } else {
         tls::describe(&text)
     }

@@ -324,10 +324,10 @@ impl Problem {
                 &format!("Start its machines, or repair the network path to them ({error})."),
             ),
             ArbiterBucketUnavailable { url, error } => with_fix(
-                &format!("cannot use the arbiter's bucket {url}, so writes stop if a site fails"),
                 &format!(
-                    "Check the credentials in this node's environment, the bucket and the network path to it ({error})."
+                    "cannot use the arbiter's bucket {url}, so writes stop if a site fails: {error}"
                 ),
+                "Check the credentials in this node's environment, the bucket and the network path to it.",
             ),
             ArbiterObjectLost { url } => with_fix(
                 &format!(
@@ -824,7 +824,7 @@ impl Remedy {
                 "Start the arbiter's machines. If they are lost for good, recover to replace it."
             }
             Self::ReplaceBucket => {
-                "Check the bucket, the nodes' credentials and the network. If it is lost for good, change arbiter.url, and recover to replace it."
+                "Check the bucket, the nodes' credentials and the network. If it is only slow, raise move.home_lease. If it is lost for good, change arbiter.url, and recover to replace it."
             }
             Self::StartOrRebuild(region) => &format!(
                 "Start the machines of {region}. If they are lost for good, recover to rebuild it from the home."

@@ -264,7 +264,9 @@ impl Cause {
             }
             Some(_) | None => findings.remove(index),
         });
-        cause.is_advised = has_quorum && (is_own || witness.is_some());
+        // While another site can use the bucket, the fault is in this hub's credentials or network, as its own advice says.
+        cause.is_advised =
+            has_quorum && (is_own || witness.is_some() || is_about_bucket(&cause.finding));
         cause.explains.insert(Origin::Arbiter);
         Some(cause)
     }
@@ -375,9 +377,10 @@ impl Cause {
 
     /// Returns whether this cause covers `finding`.
     fn take_finding(&mut self, observation: &Observation, finding: &Finding) -> bool {
-        if is_among(finding, &self.restated_by)
-            || (is_among(finding, &self.explains) && finding.problem() == self.finding.problem())
-        {
+        // Each hub gets a slightly different error from a bucket that is down.
+        let is_same = finding.problem() == self.finding.problem()
+            || (is_about_bucket(finding) && is_about_bucket(&self.finding));
+        if is_among(finding, &self.restated_by) || (is_among(finding, &self.explains) && is_same) {
             return true;
         }
         if !is_among(finding, &self.explains) {
@@ -411,6 +414,13 @@ fn is_about_own_member(node: &ObservedNode, finding: &Finding) -> bool {
     finding
         .problem()
         .is_some_and(|problem| own.contains(problem))
+}
+
+fn is_about_bucket(finding: &Finding) -> bool {
+    matches!(
+        finding.problem(),
+        Some(Problem::ArbiterBucketUnavailable { .. })
+    )
 }
 
 /// Whether the home is moving, or has just moved.

@@ -1298,3 +1298,27 @@ fn keys_that_outgrow_the_memory_name_the_node_and_do_not_let_a_gateway_change_th
         );
     }
 }
+
+#[test]
+fn unusable_bucket_is_one_finding_with_the_providers_error() {
+    let url = "s3://bucket/meridian";
+    let failover = FailoverStatus {
+        arbiter_bucket: Some(url.into()),
+        ..with_arbiter()
+    };
+    for affected in [&[AP][..], &[US, EU, AP]] {
+        let mut hubs = Hubs::healthy(&failover);
+        for &hub in affected {
+            let site = hubs.site(hub);
+            site.failover.arbiter_reachable = false;
+            site.problems.push(Problem::ArbiterBucketUnavailable {
+                url: url.into(),
+                error: format!("SignatureDoesNotMatch after {hub} ms"),
+            });
+        }
+        let all = hubs.assess().attention;
+        let first = all.first().unwrap();
+        assert!(first.text.contains("SignatureDoesNotMatch"), "{all:?}");
+        assert!(first.consequences.is_empty(), "{all:?}");
+    }
+}

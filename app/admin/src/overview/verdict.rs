@@ -548,7 +548,7 @@ fn describe_arbiter(installation: &Installation<'_>) -> (Level, &'static str, St
         let in_sync = failover.in_sync.as_deref().unwrap_or("no standby");
         let place = match &failover.arbiter_bucket {
             Some(url) => format!("{}; ", url.split('?').next().unwrap_or_default()),
-            None => String::new(),
+            None => "an etcd cluster; ".to_owned(),
         };
         (
             Level::Ok,

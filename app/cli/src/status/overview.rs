@@ -23,7 +23,7 @@ pub(super) fn verdict(verdict: &Verdict, width: usize) -> Vec<String> {
     lines
 }
 
-/// One line for each machine and each etcd cluster, the backup, and what needs attention.
+/// One line for each machine and each etcd cluster, the arbiter, the backup, and what needs attention.
 pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
     let machines = overview.regions.iter().flat_map(|region| {
         region
@@ -37,13 +37,15 @@ pub(super) fn summary(overview: &Overview, width: usize) -> Vec<String> {
     );
     let header = ["ETCD", "MEMBERS", "LEADER", "DATABASE", "FREE DISK"];
     lines.extend(table(header, overview.regions.iter().filter_map(etcd_row)));
-    let backup = overview.backup.iter().map(|backup| {
+    let key_figures = overview.key_figures.iter();
+    let arbiter = key_figures.filter(|figure| figure.label == "Arbiter");
+    let figures = arbiter.chain(&overview.backup).map(|figure| {
         [with_symbol(
-            backup.level,
-            &format!("{}: {} ({})", backup.label, backup.value, backup.detail),
+            figure.level,
+            &format!("{}: {} ({})", figure.label, figure.value, figure.detail),
         )]
     });
-    lines.extend(table([""], backup));
+    lines.extend(table([""], figures));
     let findings = overview.attention.iter().flat_map(|finding| {
         let mut texts = vec![with_symbol(finding.level, &finding.headline())];
         texts.extend(
