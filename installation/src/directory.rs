@@ -3,7 +3,8 @@
 //! The *record* is the installation's list of machines. With its own copy, a node can start while all other machines are
 //! down. Whenever a new record arrives, `Directory::store` does the following:
 //!
-//! 1. It writes a *permit* if the record assigns this machine to found an etcd cluster.
+//! 1. It writes a *permit* (a file that allows a member to create a cluster once) if the record assigns this machine to create an
+//!    etcd cluster.
 //! 2. It saves the removals and revocations that the new record lacks, so that they stay in force.
 //! 3. It rewrites the derived files: the trusted roots, the keys that links accept, the client CAs and etcd's revocation list.
 //! 4. It writes the record itself. This comes last, so that an interrupted update is repeated.
@@ -567,7 +568,7 @@ impl Directory {
         self.write(MISSED, serde_json::to_vec(missed)?)
     }
 
-    /// Writes a permit for each etcd cluster that `record` newly assigns this machine to found.
+    /// Writes a permit for each etcd cluster that `record` newly assigns this machine to create.
     ///
     /// A permit is granted only once, because a machine that has lost its data must not start an empty home.
     fn grant_permits(

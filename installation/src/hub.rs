@@ -1,4 +1,4 @@
-//! The `Hub` trait: the operations of the machine's hub that the duties need.
+//! The `Hub` trait: the operations of the machine's hub that the machine's duties (control loops) need.
 //!
 //! A hub is the node that serves a site's etcd cluster. Through this trait, the duties read and write the installation's
 //! record in the home's etcd, compare the site with the home, and prepare new data for a repair. `site.rs` implements the
@@ -62,7 +62,7 @@ pub(crate) trait Hub: Send + Sync {
     /// Makes the hub serve no epoch before `epoch`.
     fn observe_epoch(&self, epoch: Epoch);
 
-    /// Makes sure that the arbiter of this `generation` never grants a lease again. Only the home's hub can do that.
+    /// Makes sure that the arbiter of this `generation` never grants the home's lease again. Only the home's hub can do that.
     async fn close_arbiter(&self, generation: i64) -> Result<()>;
 
     /// Returns the generation of the arbiter, if this hub has found it closed.

@@ -2,7 +2,7 @@
 //!
 //! The first hub has the root CA, and every other hub has an intermediate CA. Each hub also has a separate CA for clients.
 //! A CA's subject is derived from its public key, so the root's public key is enough to verify a certificate. That is why a
-//! token needs to contain only that key.
+//! join token needs to contain only that key.
 
 mod pinned;
 pub(crate) mod request;
@@ -126,6 +126,7 @@ impl PublicKey {
     /// The serial number of all node certificates for this key. They share the number, so that one entry in a revocation
     /// list revokes them all.
     fn serial(&self) -> SerialNumber {
+        // The leading 1 keeps the number positive, as X.509 requires, and gives it a fixed length.
         SerialNumber::from_slice(&[&[1], &digest(&SHA256, &self.0).as_ref()[..15]].concat())
     }
 
@@ -206,7 +207,7 @@ impl Key {
         Issuer::new(self.public().ca_params(purpose), &self.0)
     }
 
-    /// Signs the certificate of the CA for nodes that has `key`. If `key` is the signer's own key, the result is a root
+    /// Signs a CA certificate that allows `key` to certify nodes. If `key` is the signer's own key, the result is a root
     /// certificate.
     pub fn certify_ca(&self, key: &PublicKey) -> Result<String> {
         Ok(key
@@ -268,7 +269,7 @@ impl Key {
         Ok(params.signed_by(key, &self.issuer("nodes"))?.pem())
     }
 
-    /// Signs a hub's certificate with which the holder of `key` counts as etcd's user `root`.
+    /// Signs a client certificate for `key` that authenticates a hub to etcd as the user `root`.
     pub(crate) fn certify_etcd_root(&self, key: &PublicKey) -> Result<String> {
         let mut params = params(DnType::CommonName, "root", NODE_DAYS);
         params.subject_alt_names = vec![SanType::DnsName(HUB_NAME.try_into()?)];
@@ -336,6 +337,8 @@ pub(crate) fn is_client_ca(pem: &str, key: &PublicKey) -> bool {
     let subject = CertificateDer::from_pem_slice(pem.as_bytes())
         .ok()
         .and_then(|der| common_name(&der));
+    // In a port's CA file, lines that start with `# meridian: ` list revoked client certificates. A CA must not bring such lines
+    // with it.
     !pem.contains('#')
         && subject.as_ref() == Some(&name)
         && issuer_names(pem).is_ok_and(|all| all == [name])

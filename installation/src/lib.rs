@@ -32,6 +32,11 @@
 //! | hub | The node on a site's machine. One hub per site is elected to serve the site's etcd |
 //! | member | A process of an etcd cluster. A *managed* member is one that Meridian starts and repairs |
 //! | arbiter | A small etcd cluster, or an object in a bucket, that grants the home its lease. It makes failover automatic |
+//! | home's lease | The home's time-limited right to serve. It is not an etcd lease |
+//! | to found | To create a new etcd cluster or installation, as opposed to joining an existing one |
+//! | permit | A file that allows a member to found the cluster of one generation once |
+//! | outlook | A hub's report of its site's data and of the home |
+//! | thief | Whoever controls a stolen machine, its keys or its token |
 //! | seat | A machine's assignment to run a member of the arbiter |
 //! | witness | A machine that runs only a member of the arbiter |
 //! | epoch | A number that increases each time the home moves |

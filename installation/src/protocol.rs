@@ -175,7 +175,8 @@ pub(crate) fn hash(bytes: &[u8]) -> Vec<u8> {
 
 /// Returns the *ticket* of a token: a hash of its secret, which a caller shows before TLS begins.
 ///
-/// The ticket proves that the caller has the token. It cannot be derived from the record, and is not enough to join.
+/// The ticket proves that the caller has the token. It cannot be derived from the record (the installation's list of machines), and
+/// is not enough to join.
 pub(crate) fn ticket(secret: &[u8]) -> Vec<u8> {
     hash(secret)
 }
@@ -227,7 +228,8 @@ pub enum HubRequest {
     },
     /// Makes this hub refuse the stolen machine with this name, and remove that machine when it can. This works without a home.
     LockOut(String),
-    /// Asks for the settings and the outlook. A suspended hub sends this once it has received the removal that it had missed.
+    /// Asks for the settings and the outlook (a hub's report of its data and of the home). A suspended hub sends this once it has
+    /// received the removal that it had missed.
     CatchUp,
     /// Ends the caller's suspension.
     Resume,

@@ -435,7 +435,8 @@ pub struct Record {
     pub restore: Option<Restore>,
     /// Whether the cluster of the machines with a seat has formed, and is the arbiter.
     ///
-    /// Losing members does not reset this field. A home without an arbiter renews no lease, so a standby could replace it.
+    /// Losing members does not reset this field. A home without an arbiter does not renew the home's lease, so a standby could
+    /// replace it.
     pub uses_arbiter_cluster: bool,
     /// The bucket that is the arbiter instead of a cluster. Machines then have seats only while their cluster is forming to
     /// replace the bucket.
@@ -988,7 +989,7 @@ impl Record {
         }
     }
 
-    /// Records the first start of a machine. The first machine of a site founds that site's cluster.
+    /// Records the first start of a machine. The first machine of a site creates that site's cluster.
     pub(crate) fn start(&mut self, key: &PublicKey) {
         let sites: BTreeSet<_> = self
             .hubs()
@@ -1021,7 +1022,7 @@ impl Record {
         regions.len() >= ARBITER_MEMBERS && self.site_count() >= 2
     }
 
-    /// Fills the vacant seats after the machine with `key` has joined or left. While a bucket is the arbiter, this founds
+    /// Fills the vacant seats after the machine with `key` has joined or left. While a bucket is the arbiter, this creates
     /// no new cluster.
     fn fill_arbiter(&mut self, key: &PublicKey) {
         if self.bucket.is_none() || self.arbiter().next().is_some() {
@@ -1031,7 +1032,7 @@ impl Record {
 
     /// Gives the arbiter's cluster one member in each of three regions.
     ///
-    /// A new cluster is founded as soon as it [can form](Self::can_form_arbiter_cluster), by `founder` if possible. For the
+    /// A new cluster is created as soon as it [can form](Self::can_form_arbiter_cluster), by `founder` if possible. For the
     /// other seats, machines that are known to be `running` are preferred.
     fn assign_seats(&mut self, founder: &PublicKey, running: &[PublicKey]) {
         let mut regions: BTreeSet<_> = self.arbiter().map(|member| member.region.clone()).collect();

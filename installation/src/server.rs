@@ -168,7 +168,7 @@ impl Responder for Server {
         match &request {
             HubRequest::LastRecovery => reply.recovery = Some(LastRecovery::of(&known)),
             HubRequest::MissedRecovery => {
-                // Report a second home only if the caller was not stolen. The operator must not be offered a thief's home
+                // Report a second home only if the caller was not stolen. The operator must not be offered the home of a stolen machine
                 // as a choice.
                 let mut hubs = known
                     .removed

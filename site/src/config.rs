@@ -173,7 +173,7 @@ pub struct FailoverConfig {
     pub arbiter: ArbiterKind,
     /// The durability of a write whose client does not request a durability.
     pub durability: Durability,
-    /// Whether synchronous writes are acknowledged while no standby is in sync.
+    /// Whether synchronous writes are acknowledged while no standby is in sync (eligible for an automatic failover).
     pub continue_without_standby: bool,
     /// Whether sites are added and removed while hubs run.
     pub sites_can_change: bool,
@@ -252,7 +252,7 @@ pub struct Timeouts {
     /// How often a hub exchanges the operator's pause of automatic failover with the arbiter, while no action waits for that
     /// setting.
     pub arbiter_pause_interval: Duration,
-    /// How often the home writes the arbiter's record while the other sites renew its lease, by promising not to take over.
+    /// How often the home writes the arbiter's record while the other sites renew the home's lease, by promising not to take over.
     pub arbiter_refresh: Duration,
     /// The home renews its lease only if its etcd has committed a probe this recently. A probe is a write that creates no revision.
     pub probe_validity: Duration,

@@ -135,7 +135,7 @@ impl Maintenance {
             let mut others = members.iter();
             let successor = others.find(|member| !is_leader(member) && !member.is_learner);
             return match successor {
-                // The leader serves all lease calls, including those of the hub election, so it must not be blocked.
+                // The leader serves all calls for etcd leases, including those of the hub election, so it must not be blocked.
                 Some(next) if is_leader(members[index]) => {
                     with_timeout(clients[index].move_leader(next.header.member_id)).await
                 }
@@ -217,7 +217,8 @@ async fn defragment(
 ) -> Result<(), CallError> {
     let config = &cx.parts.config;
     let is_only_member = members.len() == 1;
-    // While its only member is blocked, a home keeps its lease only through the promises of all other sites.
+    // While its only member is blocked, the home keeps its lease (its time-limited right to serve) only while all other sites
+    // promise not to take over.
     let mut positions = config
         .others()
         .map(|region| cx.parts.standbys.position(region));

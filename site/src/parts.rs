@@ -91,8 +91,8 @@ pub(crate) struct Parts {
     pub(crate) config: CurrentConfig,
     /// A new configuration and arbiter, which the supervisor applies after it has stopped the driver.
     pub(crate) next_config: Mutex<Option<(SiteConfig, Arbiter)>>,
-    /// The result of the history check of the driver that was stopped for `next_config`. The next driver reuses it, if this hub has
-    /// stayed elected.
+    /// The result of the history check (whether etcd has lost revisions) of the driver that was stopped for `next_config`. The next
+    /// driver reuses it, if this hub has stayed elected.
     pub(crate) kept_history: Mutex<Option<(Epoch, History)>>,
     /// The end of the home's lease, kept from one driver to the next like `kept_history`.
     pub(crate) kept_lease: Mutex<Option<(Epoch, Deadline)>>,

@@ -2,7 +2,8 @@
 //!
 //! A site is a region whose etcd cluster can be the home, and a hub is a process through which other nodes reach that cluster.
 //! [`Site::start`] opens the hub's port, connects to the site's other hubs (its *siblings*), and joins the election among them. The
-//! winner runs the *driver*, the tasks that serve the cluster or mirror into it. The other hubs forward their calls.
+//! winner runs the *driver*, the task that decides whether the site is the home or a standby, together with the tasks that serve
+//! the cluster or mirror into it. The other hubs forward their calls.
 //!
 //! The rest of the process uses a `Site` in three ways:
 //!
@@ -66,13 +67,14 @@ use crate::{
     tenure::{context::Input, progress::MoveProgress},
 };
 
-/// Time for the driver to stop, and for the hub to leave its release token.
+/// Time for the driver to stop, and for the hub to create its *release token*: an etcd lease that shows that the hub has resigned,
+/// so that its successor can start without waiting.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time to connect to a hub of another site.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How soon a hub notices that a bucket accepts its writes again.
+/// If the arbiter is an object in a bucket, how often the hub tests whether it can write to that bucket.
 const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The prefix of the commands that [`Site::forward_command`] sends. A hub accepts no other commands from the hubs of other sites.
@@ -114,7 +116,10 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts the hub, its uplink and its part in the election. The uplink's `hubs` are those of the other sites.
+    /// Starts the hub, and joins the site's hub election.
+    ///
+    /// `uplink` configures the connection to the hub that serves, for the times when that is another hub. Its `hubs` must list the
+    /// hubs of the other sites.
     pub async fn start(
         config: SiteConfig,
         uplink: NodeConfig,
@@ -170,7 +175,8 @@ impl Site {
             .map_err(StartError::Duplicate)?;
         (threads.replication).spawn_until_stopped("logins", site.clone().copy_logins());
         (threads.replication).spawn_until_stopped("limits", site.clone().watch_limits());
-        // These tasks run on the authority's threads, because the connections to the arbiter belong to those threads.
+        // The authority's threads are reserved for the work that decides whether the hub may serve, so that clients cannot delay
+        // it. These tasks run there too, because the connections to the arbiter belong to those threads.
         (threads.authority).spawn_until_stopped("pause", pause::run(parts.clone()));
         (threads.authority).spawn_until_stopped("bucket", watch_bucket(parts.clone()));
         tracing::info!(listen = %parts.hub.local_addr(), "hub started");
@@ -220,8 +226,10 @@ impl Site {
         }
     }
 
-    /// Closes the arbiter of this `generation`, so that it never grants a lease again and another arbiter can be used. Only the
-    /// home's elected hub can do that. It takes up to three lease periods.
+    /// Closes the arbiter of this `generation`, so that another arbiter can be used. The arbiter is the store that grants the
+    /// *home's lease*, the home's time-limited right to serve. A closed arbiter never grants that lease again.
+    ///
+    /// Only the home's elected hub can close the arbiter. It takes up to three lease periods.
     pub async fn close_arbiter(&self, generation: i64) -> Result<(), CloseError> {
         let driver = self.driver().ok_or(CloseError::NotReady)?;
         driver.cx.arbiter.close(generation).await
@@ -345,6 +353,7 @@ impl Site {
         }
         let config = self.config();
         let hubs = config.sites.get(&config.region).map(Vec::len);
+        // The status has the number of machines only in an installation, which is where sites can change.
         status.machines = if config.failover.sites_can_change {
             hubs
         } else {

@@ -236,8 +236,8 @@ fn problems(cx: &Context, site: &SiteStatus) -> Vec<Problem> {
     problems
 }
 
-/// Returns a problem if this hub is new, and waits for the standby in sync to confirm that etcd has lost no revisions. No other
-/// standby can confirm that, because it may lack acknowledged writes (decision 0018).
+/// Returns a problem if this hub is new, and waits for the standby in sync (eligible for an automatic failover) to confirm that
+/// etcd has lost no revisions. No other standby can confirm that, because it may lack acknowledged writes (decision 0018).
 fn unconfirmed_history(cx: &Context, site: &SiteStatus) -> Option<Problem> {
     let failover = &site.failover;
     let region = failover.in_sync.as_ref()?;

@@ -24,6 +24,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | site | A region that has an etcd cluster |
+//! | home | The site whose etcd cluster accepts all writes |
 //! | hub | A node of a site that serves the site's etcd to the other nodes |
 //! | hub right | The entry in a certificate that permits a node to act as a hub |
 //! | arbiter | A small etcd cluster that records which site accepts writes, so that failover can be automatic |

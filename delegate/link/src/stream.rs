@@ -71,7 +71,7 @@ pub enum StreamKind {
     NodeReadIndex = 20,
     /// The home's users and their read permissions.
     AuthPolicy = 21,
-    /// A heartbeat or a lease change, from the home's hub to a standby site.
+    /// A heartbeat or a change of an etcd lease, from the home's hub to a standby site.
     Site = 22,
     /// The states of two neighbours.
     Neighbour = 23,

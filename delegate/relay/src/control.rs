@@ -178,7 +178,7 @@ impl<'a> ControlStream<'a> {
     pub(crate) fn send_heartbeat(&mut self, term: Term, to_hub: bool) {
         self.sent += 1;
         let host = if to_hub { Some(&self.local.host) } else { None };
-        // Read the history's id before the position. The position then includes every revision that this site has released
+        // Read the history's id before the position. The position then includes every revision that this site has released to clients
         // under an earlier subscription.
         let history = self.local.relay().history();
         let standby = host.and_then(|host| host.site()?.position());

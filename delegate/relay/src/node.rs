@@ -223,7 +223,7 @@ impl Node {
     }
 
     /// The regions that have confirmed the topology since this node started. A region confirms it when its hub
-    /// has read a record from its own cluster and then sends its newest record to this node. The region is added
+    /// has read a topology record from its own cluster and then sends its newest record to this node. The region is added
     /// only after that record has been applied to [`Host::topologies`].
     pub fn confirmed_regions(&self) -> watch::Receiver<BTreeSet<String>> {
         self.state.confirmed_regions.subscribe()

@@ -134,7 +134,7 @@ pub struct Heartbeat {
     /// Set by the elected hub of a site.
     #[prost(message, optional, tag = "9")]
     pub standby: Option<StandbyPosition>,
-    /// Set by a home's hub that has no lease. Another site may have taken over.
+    /// Set by a home's hub that lacks the home's lease (the right to serve). Another site may have taken over.
     #[prost(bool, tag = "15")]
     pub lacks_lease: bool,
     /// Set by a node that is shutting down, and so must not become a delegate.

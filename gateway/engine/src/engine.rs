@@ -87,7 +87,7 @@ pub struct EngineConfig {
     pub trust: Trust,
     /// The keys that this node's certificate allows. The replica holds no others.
     pub scope: KeyScope,
-    /// Whether calls go directly to etcd or through a hub, the node that forwards them at the home.
+    /// Whether calls go directly to etcd, or through a hub at the home site.
     pub destination: Destination,
     /// Limits on what tenants may store and write.
     pub quotas: Vec<QuotaConfig>,
@@ -412,8 +412,9 @@ impl Engine {
             );
             self.invalidate_replica();
         }
-        // A probe from an epoch that this node has not seen yet cannot confirm that the replica is current, because
-        // the new home may have used the replica's revision numbers for other changes.
+        // A probe from an epoch that this node has not seen yet cannot confirm that the replica is current, because the new home
+        // may have used the replica's revision numbers for other changes. A probe that is ahead of the replica is recorded in any
+        // case: it confirms nothing until the replica has reached its revision.
         if revision > self.revision() || !is_after_epoch(&probe.header, self.epoch()) {
             self.replica.freshness.record_probe(probe.sent, revision);
         }
@@ -540,9 +541,11 @@ impl Engine {
     /// The wait is short, and ends well before `deadline`. If it times out, readers can detect the
     /// missing write with [`Engine::misses_acknowledged_write`].
     pub async fn acknowledge(&self, revision: Revision, deadline: Option<Instant>) {
-        // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait
-        // until the replica has applied the write that timed out. They do not wait for the newest write instead,
-        // because under constant load the replica might never catch up with the newest write.
+        // A missing or lagging replica must not delay every write. After a timeout, writes skip the wait. Waiting resumes once the
+        // replica has applied the write that timed out. It does not require the newest write, because under constant load the
+        // replica might never catch up with the newest write.
+        //
+        // The home may have lost the write that timed out. `discard_writes_after` then lowers `acknowledged`, so take the minimum.
         let timed_out = Revision::new(self.writes.timed_out.load(Relaxed));
         if self.replica.is_loaded() && timed_out.min(self.acknowledged()) <= self.revision() {
             let now = Instant::now();
@@ -593,6 +596,9 @@ impl Engine {
     }
 
     /// An epoch whose log contains the replica's current state.
+    ///
+    /// When the home moves, this value changes after any rollback, and before the first revision of the new epoch becomes visible.
+    /// [`Engine::replica_epoch`] does not guarantee that order.
     ///
     /// If this method returns the same epoch before and after a read, that epoch and the revision of the read
     /// together identify the state that was read, also across failovers.

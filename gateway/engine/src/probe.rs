@@ -40,7 +40,8 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Limits the rate to 2,000 probes per second, however near the home is.
 const MIN_REFILL_INTERVAL: Duration = Duration::from_micros(500);
 
-/// While tokens are scarce, a probe waits this fraction of a round trip for more reads to join.
+/// While tokens are scarce, a probe waits for more reads to join: for 1/`LINGER_DIVISOR` of a round trip, and at most for
+/// `MAX_LINGER_DELAY`.
 const LINGER_DIVISOR: u32 = 160;
 const MAX_LINGER_DELAY: Duration = Duration::from_micros(500);
 

@@ -77,7 +77,7 @@ pub struct SiteLayout {
     pub recovery: Option<Recovery>,
 }
 
-/// The arbiter, from which the home gets its lease.
+/// The arbiter, from which the home gets its lease (its time-limited right to serve).
 #[derive(Clone, Debug, PartialEq)]
 pub enum ArbiterLayout {
     /// An etcd cluster.

@@ -1,4 +1,4 @@
-//! Saves an installation's CAs and settings for the archive, and founds a new installation from them (decision 0039).
+//! Saves an installation's CAs and settings for the archive, and creates a new installation from them (decision 0039).
 //!
 //! After the loss of all machines, clients must keep working with their certificates, so the new installation has the old
 //! root. But a restore is also how operators drill, so the old machines may still run. Nothing that leads to them is
@@ -141,7 +141,7 @@ impl Directory {
         Ok(serde_json::to_string(&backup)?.into())
     }
 
-    /// Like [`Self::create`], for a record with [`Record::restore`]. The node founds its cluster from `image` when it first
+    /// Like [`Self::create`], for a record with [`Record::restore`]. The node creates its cluster from `image` when it first
     /// starts. Returns warnings for the operator.
     pub(crate) async fn restore(
         &self,

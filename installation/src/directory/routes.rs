@@ -64,7 +64,8 @@ impl Directory {
                 peer(machine)
             }
         });
-        // Removed machines that had a seat at the arbiter stay in the table, because the arbiter may still list their members.
+        // Removed machines that had a seat (ran a member) at the arbiter stay in the table, because the arbiter may still list
+        // their members.
         let removed = record.removed.iter().rev();
         let removed = removed.filter(|old| old.state.in_arbiter || old.state.has_lost_seat);
         self.router.set_routes(Routes {

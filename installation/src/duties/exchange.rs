@@ -1,4 +1,4 @@
-//! The duty that fetches the installation's record and settings from the hubs, and sends the hubs this machine's report.
+//! The duty (control loop) that fetches the installation's record and settings from the hubs, and sends the hubs this machine's report.
 //!
 //! Every machine keeps one request open at every hub, and a hub responds when it has something new. The exchange with each
 //! hub is a separate duty, which repeats these steps:

@@ -1,4 +1,5 @@
-//! [`HubMachine`]: the driver of a machine that runs a hub, with the operations that several duties need on such a machine.
+//! [`HubMachine`]: the driver of a machine that runs a hub, with the operations that several duties (control loops) need on such a
+//! machine.
 //!
 //! The recovery, the removal of machines and the hub's request handler all use it. A hub's *outlook* is its report for an
 //! operator's recovery: whether it sees a working home, and which revision its site's data has.
@@ -80,8 +81,8 @@ impl HubMachine {
 
     /// Resets the hubs' built-in etcd user, if this machine's etcd rejects its login. Fails if etcd does not respond.
     ///
-    /// A thief may have changed all passwords. But etcd also takes the common name of a certificate as a user, so the hub
-    /// can issue itself a certificate for `root`.
+    /// Someone with a stolen machine may have changed all passwords. But etcd also takes the common name of a certificate as a
+    /// user, so the hub can issue itself a certificate for `root`.
     ///
     /// Call this only for an operator's command or a new password. Otherwise a hub that has missed a new password would
     /// bring the stolen password back.

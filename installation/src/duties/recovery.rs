@@ -1,4 +1,4 @@
-//! The duty that performs `meridian recover` and `meridian restore` (decision 0035).
+//! The duty (control loop) that performs `meridian recover` and `meridian restore` (decision 0035).
 //!
 //! These commands end states that the installation cannot leave by itself, such as the loss of the home together with the
 //! arbiter. The command sends an *order* to the node. Each order results in one new version of the record (the

@@ -1,4 +1,4 @@
-//! The duty that makes a diverged, outdated or empty site a standby again, without an operator (decision 0021).
+//! The duty (control loop) that makes a diverged, outdated or empty site a standby again, without an operator (decision 0021).
 //!
 //! etcd cannot undo a revision, so such a site needs new data. A repair has three steps:
 //!

@@ -1,4 +1,4 @@
-//! The duty that applies new shared settings on one machine.
+//! The duty (control loop) that applies new shared settings on one machine.
 //!
 //! A few settings are reloaded while the node runs. All other settings need a restart, and machines restart one at a time.
 //!

@@ -1,4 +1,4 @@
-//! The traits through which the machine's duties use etcd: its programs, a running process, and calls to a member.
+//! The traits through which the machine's duties (control loops) use etcd: its programs, a running process, and calls to a member.
 //!
 //! `process.rs` and `client.rs` implement them for the real etcd, and the simulation implements them with a model.
 

@@ -1,4 +1,4 @@
-//! The client for one member of a managed etcd cluster. The machine's duties use it to read and change the member list.
+//! The client for one member of a managed etcd cluster. The machine's duties (control loops) use it to read and change the member list.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -150,7 +150,8 @@ impl Client for Connection {
 
     async fn reset_user(&self, login: &Credentials) -> Result<()> {
         let reset = async {
-            // Pass no password hashes. Without its hash, the user is created again.
+            // Leave out the password hashes. `ensure_builtin_user` then treats the current password as wrong, and creates the user
+            // again with the password of `login`.
             let users = Users {
                 inventory: self.cluster.auth_inventory().await?,
                 ..Users::default()

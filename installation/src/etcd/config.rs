@@ -238,7 +238,7 @@ impl Launch {
     /// The flags that do not concern the client port. The operator's flags come last, so that they override the other flags.
     fn member_flags(&self, minor: u32) -> Vec<String> {
         let limit = match self.kind {
-            // etcd's default request size plus 4 KiB for the mirror's guard.
+            // etcd's default request size plus 4 KiB for the guard, the key that the mirror adds to each transaction.
             Kind::Site => "--max-request-bytes=1577000",
             Kind::Arbiter => "--auto-compaction-retention=1h",
         };

@@ -9,9 +9,9 @@
 //! | `data` | etcd's data directory. Its file `generation` names the cluster that it belongs to |
 //! | `next`, `next-saved`, `next-recovered` | a complete replacement for `data`. The name says where the old `data` goes |
 //! | `previous` | the last `data` that was replaced |
-//! | `before-recovery` | the `data` from whose database the last recovery has founded a cluster |
+//! | `before-recovery` | the `data` from whose database the last recovery has created a cluster |
 //! | `kept-N` | a replaced `data` that may have the last copy of a write, until an operator acknowledges it |
-//! | `permit`, `permit-GENERATION` | allows the member to found the cluster of that generation once |
+//! | `permit`, `permit-GENERATION` | allows the member to create the cluster of that generation once |
 //! | `others` | the client addresses of the other members, as last seen |
 //! | `offered.db`, `restored.db` | a database from `meridian restore`, before and after the node has accepted it |
 //! | `work`, `founded`, `trial` | temporary files |
@@ -164,7 +164,7 @@ impl MemberFiles {
         read(DATA).or_else(|| set_aside.max_by_key(|database| database.revision))
     }
 
-    /// Writes the permit that allows the member to found the cluster of `generation` once. Does nothing if the member
+    /// Writes the permit that allows the member to create the cluster of `generation` once. Does nothing if the member
     /// already has a permit or data for that generation.
     pub(crate) fn grant(&self, origin: Origin, generation: i64) -> Result<()> {
         self.checked(self.disk.create_dir(&self.dir))?;
@@ -206,7 +206,7 @@ impl MemberFiles {
         }
     }
 
-    /// Lets the member found the cluster of `generation` from the home's data, instead of from a restored database.
+    /// Lets the member create the cluster of `generation` from the home's data, instead of from a restored database.
     pub(crate) fn cancel_restore(&self, generation: i64) -> Result<()> {
         if self.permit(generation) != Some(Origin::Restored) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Implements the [`Hub`] trait, which the machine's duties use, for a running [`Site`].
+//! Implements the [`Hub`] trait, which the machine's duties (control loops) use, for a running [`Site`].
 //!
 //! Most methods only pass the call on. The exceptions belong to the repair of a standby. They decide whether the home may
 //! have been restored from a backup, and prepare the new data by rewinding the site's own data or downloading the home's.

@@ -1,7 +1,8 @@
-//! The changes of the record that choose the arbiter's store: an etcd cluster of three machines, or a bucket (decision 0055).
+//! The changes of the record (the installation's list of machines) that choose the arbiter's store: an etcd cluster of three
+//! machines, or a bucket (decision 0055).
 //!
-//! The arbiter grants the home its lease, and two arbiters must never both grant a lease. So the caller closes the arbiter
-//! in use before it stores any of these changes. This module does no I/O.
+//! The arbiter grants the home its lease (its time-limited right to serve), and two arbiters must never both grant a lease. So the
+//! caller closes the arbiter in use before it stores any of these changes. This module does no I/O.
 
 use meridian_site::BucketAddress;
 use serde::{Deserialize, Serialize};

@@ -223,8 +223,8 @@ impl Record {
         if old.role == Role::Witness {
             self.arbiter_restart = self.version;
         }
-        // Found a new arbiter if this machine had the last member. Also do so if this machine was to found an arbiter that
-        // is not in use yet, because that arbiter may never have been founded.
+        // Create a new arbiter if this machine had the last member. Also do so if this machine was to create an arbiter that
+        // is not in use yet, because that arbiter may never have been created.
         let ends_arbiter = old.state.in_arbiter && self.arbiter().next().is_none();
         if ends_arbiter || old.state.founds_arbiter && !self.uses_arbiter_cluster {
             self.replace_arbiter(key, &[]);
@@ -251,7 +251,8 @@ impl Record {
         self.invitations.clear();
         region.clone_into(&mut self.first);
         self.abandon_bucket();
-        // This only takes the seats away. One region cannot have an arbiter, so no new arbiter is founded.
+        // This only takes away the seats (the assignments to run a member of the arbiter). One region cannot have an arbiter, so no
+        // new arbiter is created.
         if has_seats {
             self.replace_arbiter(&founder, &[]);
         }

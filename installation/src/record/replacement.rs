@@ -1,4 +1,5 @@
-//! Lets a machine that has lost its disk take the place of its former entry in the record (decision 0043). It does no I/O.
+//! Lets a machine that has lost its disk take the place of its former entry in the record, the installation's list of machines
+//! (decision 0043). It does no I/O.
 //!
 //! The machine joins with a new key, its old name and a reusable token. One change of the record (the installation's list
 //! of machines) then removes the old entry and adds the new entry. The caller has checked that the old machine is gone.
@@ -22,9 +23,9 @@ impl Record {
 
     /// Replaces the machine that has the key `old` with the machine that `admit` adds. `home` is the newest epoch and its home.
     ///
-    /// The new machine counts as started, and keeps the seat at the arbiter. So no site is ever missing from the list, and
-    /// no other machine has anything to restart. The record's version must be new, and the record must be discarded after
-    /// an error.
+    /// The new machine counts as started, and keeps the seat (the assignment to run a member of the arbiter). So no site is ever
+    /// missing from the list, and no other machine has anything to restart. The record's version must be new, and the record must
+    /// be discarded after an error.
     pub(crate) fn replace(
         &mut self,
         old: &PublicKey,

@@ -68,7 +68,8 @@ pub(crate) struct MachineReport {
     #[serde(default)]
     pub(crate) slow_sync_ms: Option<u32>,
     pub(crate) overrides: BTreeMap<String, String>,
-    /// The record's last `access_version` that the machine's ports, certificate and etcd members enforce.
+    /// The last `access_version` of the record (the installation's list of machines) that the machine's ports, certificate and etcd
+    /// members enforce.
     #[serde(default)]
     pub(crate) enforced: i64,
     /// A machine that the sender treats as removed, although the record lists that machine.

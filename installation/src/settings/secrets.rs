@@ -137,8 +137,8 @@ impl SharedSettings {
 
     /// Leaves out the secrets that only records after `version` call for. `version` is that of the receiving machine's record.
     ///
-    /// So a hub has a new secret only once it refuses the machine that must not get that secret. And a thief cannot plant
-    /// the secret that will follow its own removal.
+    /// So a hub has a new secret only once it refuses the machine that must not get that secret. And the thief of a machine cannot
+    /// plant the secret that will follow its own removal.
     pub(crate) fn without_secrets_after(&self, version: i64) -> Self {
         let is_due = |name: &str| parse(name).is_some_and(|(_, wanted_by)| wanted_by <= version);
         let mut due = self.clone();

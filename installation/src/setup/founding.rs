@@ -1,7 +1,7 @@
-//! [`Founding`]: the logic of `meridian init`, which founds an installation on its first machine.
+//! [`Founding`]: the logic of `meridian init`, which creates an installation on its first machine.
 //!
 //! The installation starts with an empty cluster, with an external cluster, or with the data of an archive. This module
-//! only writes files: the keys, the root CA and the first record (the list of machines). The node founds the cluster when
+//! only writes files: the keys, the root CA and the first record (the list of machines). The node creates the cluster when
 //! it starts.
 
 use std::{
@@ -24,7 +24,7 @@ use crate::{
     record::{ClientCa, Machine, Record, Restore},
 };
 
-/// An installation that is about to be founded.
+/// An installation that is about to be created.
 pub struct Founding<'a> {
     first: NewMachine<'a>,
     /// The part of the first record that follows from the operator's files.

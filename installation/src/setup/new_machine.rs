@@ -5,7 +5,7 @@
 //! 1. It checks the machine's ports, disk and etcd program.
 //! 2. It sends the request to join as a dry run, and compares the clock and the etcd version with the hub's.
 //! 3. It writes the machine's keys, so that a repeated command uses the same identity.
-//! 4. It sends the real request, and stores the certificates and the record from the reply.
+//! 4. It sends the real request, and stores the certificates and the record (the installation's list of machines) from the reply.
 //! 5. It writes the configuration file, which marks the directory as complete.
 
 use std::{

@@ -30,14 +30,16 @@ pub(crate) enum Bug {
     /// A repair lets the site's other members continue with the old data.
     LeavesTheOldCluster,
     RepairsWithoutSaving,
-    /// Only one machine knows of a restore for a moment.
+    /// A machine stores the record of a restore before another site has it. If the machine then crashes and returns later, the
+    /// restore undoes the writes that the other sites have accepted meanwhile.
     StoresARestoreFirst,
     /// A machine is removed while its cluster of two still needs its vote.
     RevokesADecidingMember,
     KeepsConnectionsOfARemovedMachine,
     RestartsAllMembersAtOnce,
     DiscardsDataThatWasLeftOut,
-    /// A long copy that a recovery has left out counts as newer than the writes after that recovery.
+    /// A copy of the data that a recovery did not choose has a higher revision than the recovered cluster. It then counts as newer
+    /// than the writes after that recovery.
     OverratesDataThatWasLeftOut,
     /// A machine adopts the record of a listed hub, whoever has made it.
     AdoptsAnyNewerRecord,
@@ -47,7 +49,8 @@ pub(crate) enum Bug {
     BelievesAnyHub,
     /// A gateway keeps a record that only a stolen hub has given it.
     GatewayKeepsAForgedRecord,
-    /// A stolen home prevents a recovery by renewing its lease.
+    /// The home's hub is locked out as stolen, but still renews the home's lease. A recovery takes that for a working home, and
+    /// refuses to run.
     TakesALockedOutHomeForWorking,
     AcceptsAnyVersion,
     AdoptsAnySecret,
@@ -96,6 +99,7 @@ pub(super) fn assert_found(bug: Bug, symptom: &str, run: impl Fn() -> Result<()>
 
 #[test]
 fn dead_ends_are_found() {
+    // `Shape` gives the number of machines at each site, and whether there is a witness. The list names the lost machines by index.
     assert_found(Bug::SeatStaysEmpty, "the arbiter lacks a member", || {
         lose(Shape(&[3, 1], true), &[0])
     });
@@ -115,6 +119,8 @@ fn dead_ends_are_found() {
 fn dependence_on_a_removed_machine_is_found() {
     for operation in [Operation::LeaveSiteOfTwo, Operation::LeaveArbiterOfTwo] {
         assert_found(Bug::RevokesADecidingMember, "no write succeeds", || {
+            // `Crash` gives the step after which a machine crashes, and whether the machine is lost for good. No run reaches step
+            // `usize::MAX`, so the first run only counts the steps.
             let steps = crashes::run(operation, Crash(usize::MAX, false))?;
             (0..steps).try_for_each(|step| crashes::run(operation, Crash(step, false)).map(drop))
         });
@@ -186,8 +192,8 @@ fn replacement_of_a_running_machine_is_found() {
     );
 }
 
-/// Finds a seed that shows `bug`, and checks that the same seed passes without the bug. `first` is the seed that has last
-/// shown the bug.
+/// Searches for a seed that shows `bug`, and checks that the same seed passes without the bug. The search starts at `first`, a seed
+/// that showed the bug before.
 #[track_caller]
 fn assert_thief_finds(bug: Bug, role: Role, first: u64, symptom: &str) {
     PLANTED.set(Some(bug));

@@ -5,7 +5,7 @@
 //!
 //! 1. Record in a reserved key that a promotion has started.
 //! 2. Revoke the *marker*, the lease that identifies a standby, which stops any running mirror. On a parity standby, also rewrite
-//!    the mirror's guard key, so that no late transaction of the mirror applies.
+//!    the guard (the key that each transaction of the mirror compares), so that no late transaction of the mirror applies.
 //! 3. Detach the keys from their leases. The same transaction lists those keys in a *journal* on the standby.
 //! 4. For each journal entry, grant its leases again with their original TTLs, reattach the keys and delete the entry.
 //! 5. Record that the promotion is complete.

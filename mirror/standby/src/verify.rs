@@ -6,7 +6,8 @@
 //! 3. If either cluster compacts its revision meanwhile, start again at newer revisions.
 //! 4. Compare the users and roles.
 //!
-//! etcd's own hash cannot be used instead, because the mirror's guard key exists only on the standby.
+//! etcd's own hash cannot be used instead, because the guard, the key that the mirror writes with every revision, exists only on
+//! the standby.
 
 mod auth;
 mod progress;

@@ -69,7 +69,8 @@ pub(crate) struct Driver {
     machine: Machine,
     jobs: watch::Sender<Job>,
 
-    /// The mirror's guard key as it was at the last read. A takeover compares it, to detect a late transaction of the mirror.
+    /// The *guard*, the key that the mirror writes with every revision, as it was at the last read. A takeover's write fails if a
+    /// late transaction of the mirror has changed the guard since then.
     guard: Option<Guard>,
     /// The running drain and its pause of writes. Dropping this value stops the drain and resumes writes.
     drain: Option<(DropGuard, Arc<WritePause>)>,
@@ -189,7 +190,8 @@ impl Driver {
         }
     }
 
-    /// Clears the record's list of removed sites, once the arbiter can no longer name any of them as the standby in sync.
+    /// Clears the topology record's `leaving_sites`, the sites that were removed from the installation. That must wait until the
+    /// arbiter can no longer name any of them as *in sync*, that is, as the standby that may take over automatically.
     fn forget_removed_sites(&mut self) {
         let record = self.machine.record();
         if record.is_some_and(|record| !record.leaving_sites.is_empty())
@@ -370,6 +372,8 @@ impl Driver {
                 .update(move |state| {
                     state.promoted_epoch = epoch;
                     state.mismatch = None;
+                    // A damaged state file may have had a later epoch than the one that is stored now. Clear that mark only if this
+                    // hub has itself started the current epoch, and not if it has merely found the epoch in etcd.
                     state.was_damaged &= !is_new;
                 })
                 .await
@@ -403,8 +407,9 @@ impl Driver {
                 let trust = &config.trust;
                 let region = &config.region;
                 let signed = record::sign(cluster, trust, region, record, expect, takes_over).await;
-                // With a slow etcd, the election is valid only intermittently. Wait for the next confirmation instead of failing,
-                // so that the home can still move away from a slow cluster.
+                // The hub's election is valid only for a short time after each confirmation by etcd, so with a slow etcd it has
+                // gaps. Wait for the next confirmation instead of failing, so that the home can still move away from a slow
+                // cluster.
                 while deadline.is_some() && !cx.tenure.may_send(config.timeouts.send_grace) {
                     sleep(ELECTION_CHECK_INTERVAL).await;
                 }
@@ -451,7 +456,8 @@ impl Driver {
 
     fn set_role(&mut self, mut role: Role) {
         let trust = &self.cx.parts.config.trust;
-        // Nodes receive a fence or its rollback before it is written to etcd, so sign it here.
+        // The role machine changes the role before it writes a fence or its rollback to etcd, and the hub announces the role's
+        // record to the nodes at once. That record has no signature yet, so sign it here.
         if let Role::Paused(record) | Role::Leading(record) = &mut role
             && record.signature.is_none()
             && let Ok(signed) = trust.sign(record.clone(), KeyVersion::default())

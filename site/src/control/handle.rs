@@ -306,7 +306,8 @@ impl SiteHandle {
             PeerRequest::Heartbeat(heartbeat) => {
                 cx.parts.config.sites.get(region)?;
                 let promise = cx.arbiter.answer_heartbeat(heartbeat)?;
-                // The promise not to take over binds the whole site, so only a hub that is still elected may give it.
+                // The promise not to take over, which renews the home's lease, binds the whole site, so only a hub that is still
+                // elected may give it.
                 if !cx.tenure.is_exclusive() {
                     return None;
                 }

@@ -1,8 +1,8 @@
 //! The task that runs the mirror on a standby, and promotes the cluster when the site becomes the home.
 //!
 //! The mirror replays the home's revisions into this site's etcd. A promotion removes what marks the cluster as a standby: the
-//! *marker* (a reserved lease without keys) and the lockout of clients that use etcd directly. The driver, which decides the site's
-//! role, chooses the work by sending a [`Job`]. One task performs all jobs, so a mirror and a promotion never overlap.
+//! *marker* (a reserved etcd lease without keys) and the lockout of clients that use etcd directly. The driver, which decides the
+//! site's role, chooses the work by sending a [`Job`]. One task performs all jobs, so a mirror and a promotion never overlap.
 //!
 //! The worker never mirrors into a cluster that has *diverged*, which means that it has revisions that the home lacks. The worker
 //! saves those revisions, the *lost tail*, to a file instead.

@@ -1,7 +1,8 @@
 //! Automatic failover: runs the elected hub's side of the arbiter protocol, and takes over when the home's lease has expired.
 //!
-//! The arbiter is a store outside the sites that records which site is the home, and which standby is in sync. `role::arbiter`
-//! implements the protocol, and this module connects it to the rest of the site. A standby takes over in four steps:
+//! The arbiter is a store outside the sites that records which site is the home, and which standby is *in sync*, and so may take
+//! over. `role::arbiter` implements the protocol, and this module connects it to the rest of the site. A standby takes over in four
+//! steps:
 //!
 //! 1. The arbiter client reports that this site is the standby in sync, and that the home's lease has expired.
 //! 2. The site checks that its cluster is a usable copy, and that no operator has paused automatic failover.

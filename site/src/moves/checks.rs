@@ -200,7 +200,7 @@ pub(crate) async fn count_direct_writes(cx: std::sync::Arc<Context>) {
 /// Returns the recent writes of clients that bypass the hub, which a move can neither pause nor redirect.
 ///
 /// Revisions before `base`, the first revision of the epoch, are ignored, because they may have been mirrored from another home.
-/// Deletes of leased keys are ignored too, because etcd itself makes them when a lease expires.
+/// Deletes of leased keys are ignored too, because etcd itself makes them when an etcd lease expires.
 async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
     let mut writes = cx.parts.audit.report().await;
     writes.retain(|write| write.revision.get() >= base);

@@ -78,7 +78,8 @@ impl Drain {
     /// Waits until no write can change the cluster any more, and returns the cluster's final revision.
     async fn drain_writes(&self, deadline: Instant) -> Result<Revision, String> {
         let cluster = &self.cx.copy.cluster;
-        // Renew the leases that etcd expires itself. An expiry after the hand-over would create a revision that the new home lacks.
+        // The hub expires most etcd leases in place of etcd, but etcd still expires those whose TTL the hub has not extended. Renew
+        // those leases now. An expiry after the hand-over would create a revision that the new home lacks.
         let expiring = self.cx.parts.gate.leases.expiring_in_etcd();
         let renewing = timeout_at(deadline, leases::renew_leases(cluster, expiring));
         let (is_drained, renewed) = tokio::join!(self.pause.drained(deadline), renewing);

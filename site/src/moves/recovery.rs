@@ -1,7 +1,8 @@
 //! A site's part in `meridian recover`, which makes a site the home when neither a switchover nor a failover is possible (decision
 //! 0035).
 //!
-//! 1. The command collects an [`Outlook`] from every hub that it reaches, to find the newest data and any home that still works.
+//! 1. The command collects an [`Outlook`] (a report of a site's data and of the home) from every hub that it reaches, to find the
+//!    newest data and any home that still works.
 //! 2. The command chooses a site and a new epoch, and these arrive in each hub's configuration.
 //! 3. At the chosen site, [`take_over`] starts that epoch as a failover does, but without the arbiter.
 //!
@@ -42,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Outlook {
-    /// The home, if it answers this hub or renews its lease.
+    /// The home, if it answers this hub or renews the home's lease.
     pub working_home: Option<String>,
     /// Whether the site's elected hub reaches a quorum of the arbiter.
     pub reaches_arbiter: bool,

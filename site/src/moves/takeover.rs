@@ -4,8 +4,12 @@
 //! failover also needs the home's latest users, and at least the revision that the arbiter has recorded for this standby
 //! ([`check_automatic`]).
 //!
-//! A failover runs these checks before it starts, and [`monitor`] runs the same checks every second. So the site's status promises
-//! a takeover only if the checks would allow it, and the home can prefer another standby while they fail.
+//! A failover runs these checks before it starts. [`monitor`] also runs them continuously: every second, and four times a second
+//! while they fail. So the site's status reports that it can take over only if the checks would allow it, and the home can prefer
+//! another standby while they fail.
+//!
+//! There is one difference. A failover first refreshes two facts: whether the hub's certificate can sign, and whether etcd has
+//! authentication enabled. [`monitor`] uses their last known values.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,7 +37,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the checks must fail before the home prefers another standby. Longer than a leader election in etcd.
 const UNABLE_DELAY: Duration = Duration::from_secs(3);
 
-/// A mirror that waits counts as stopped after this time. By then a node has detected an outage of the home.
+/// A mirror in the state `Waiting` counts as stopped if the standby was last known to be up to date longer ago than this. A mirror
+/// also waits when the home is down, and this is long enough for the node to have detected such an outage first.
 const WAITING_MAX: Duration = Duration::from_secs(5);
 
 const USE_OTHER_SITE: &str = "Fail over to another site or recover the home. Save a snapshot of this \
@@ -49,7 +54,7 @@ pub struct Takeover {
     pub loss_seconds: Option<f64>,
     /// Why every failover to the standby would be refused.
     pub obstacle: Option<String>,
-    /// Why an automatic failover would be refused, even if the arbiter records the standby as in sync.
+    /// Why an automatic failover would be refused, even if the arbiter records the standby as *in sync* (eligible to take over).
     pub needs_operator: Option<String>,
     /// Why the standby receives no new writes. It can still take over with the writes that it has.
     pub stopped: Option<String>,
@@ -115,8 +120,8 @@ pub(crate) fn status(cx: &Context, mirror: &MirrorStatus) -> Option<Takeover> {
     Some(takeover)
 }
 
-/// Repeats the checks that need I/O while the site is a standby. At the home, passes the standbys' results to the
-/// arbiter client. Never returns.
+/// Repeats the checks that need I/O while the site is a standby. Also passes the results that standbys have reported to this hub to
+/// the arbiter client. That happens at every site, but matters only at the home, which chooses the standby in sync. Never returns.
 pub(crate) async fn monitor(cx: Arc<Context>) {
     let mut last_able = Instant::now();
     loop {
@@ -270,7 +275,8 @@ fn check_unattended(cx: &Context, revision: Revision, required: Revision) -> Res
             ),
         );
     }
-    // The arbiter's record can be older than the users that the home has sent, so it counts only if those are not current.
+    // Use the arbiter's `needs_auth` only if this site's copy of the home's users is not current, because the arbiter's value can
+    // be older than that copy.
     let (_, needs_auth) = cx.arbiter.successor_requirements();
     if needs_auth && !cx.parts.users.is_current() && cx.health.lock().auth != Some(true) {
         return refuse(

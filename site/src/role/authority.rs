@@ -70,7 +70,7 @@ pub(crate) struct Tenure {
     pub(crate) history: Option<(Epoch, History)>,
 }
 
-/// What the arbiter protocol allows the home to release.
+/// What the arbiter protocol allows the home to *release*, that is, to show to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Policy {
     /// The end of the home's lease. Without an arbiter, the lease never ends.
@@ -199,8 +199,8 @@ impl Publisher {
         self.state.borrow()
     }
 
-    /// Returns how many connections to etcd have been opened. A new connection invalidates the history check (see
-    /// [`History::holds`]).
+    /// Returns how many connections to etcd have been opened. A new connection invalidates the check that etcd has lost no
+    /// revisions (see [`History::holds`]).
     pub(crate) fn connections(&self) -> u64 {
         (self.connections)()
     }

@@ -75,7 +75,7 @@ pub(crate) struct MachineConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOutcome {
     Applied(Revision),
-    /// The record, or the mirror's guard key, has changed since it was read.
+    /// The topology record, or the guard (the key that the mirror writes with every revision), has changed since it was read.
     Conflict,
     /// The cluster rejected the write, or the write was never sent. It was not applied and never will be.
     Rejected,
@@ -102,7 +102,7 @@ pub(crate) enum Event {
     Signed(Topology),
     /// The hub has a new certificate, so the home must sign its record again.
     CertificateChanged,
-    /// The arbiter can no longer record a removed site as in sync.
+    /// The arbiter can no longer record a removed site as in sync (eligible for an automatic failover).
     SitesLeft,
     /// The addresses of the hubs have changed. The set of sites is the same as before.
     HubsChanged(BTreeMap<String, Vec<String>>),
@@ -154,7 +154,7 @@ pub(crate) enum Command {
     Drain,
     StartMirror,
     StopMirror,
-    /// Remove the lease that marks the cluster as a standby, and give write access back to clients that use etcd directly.
+    /// Remove the etcd lease that marks the cluster as a standby, and give write access back to clients that use etcd directly.
     Promote,
 }
 

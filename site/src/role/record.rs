@@ -96,7 +96,7 @@ pub(crate) async fn read(
     })
 }
 
-/// Whether the cluster has the marker: a reserved lease that a mirror or a bootstrap grants on a standby, and a promotion revokes.
+/// Whether the cluster has the marker: a reserved etcd lease that a mirror or a bootstrap grants on a standby, and a promotion revokes.
 pub(crate) async fn is_standby(cluster: &Cluster) -> Result<bool, CallError> {
     Ok(
         with_timeout(meridian_standby::leases::current_hold(cluster))

@@ -3,7 +3,7 @@
 //! etcd executes whatever it receives, even after this hub has lost its election or the site has stopped being the home. The
 //! [`Authority`] states what the hub may do right now, and the gate enforces it. A call takes these steps:
 //!
-//! 1. The gate rejects a call that would administer a managed etcd, or touch the leases of the hub election.
+//! 1. The gate rejects a call that would administer a managed etcd, or touch the etcd leases of the hub election.
 //! 2. [`Gate::route`] reads the authority. The call then goes to this hub's cluster, is forwarded to the hub that serves, or waits.
 //! 3. A call for this hub's cluster has its auth token checked, and waits for its turn at etcd.
 //! 4. A unary call passes the [`LAYERS`] on its way to etcd, and the response passes them on its way back.
@@ -89,13 +89,16 @@ use crate::{
 /// An error in a layer skips all remaining layers, and a layer can delay the response. The order follows from that:
 ///
 /// 1. `RequestSize` is first, so that it measures the request as the client sent it.
-/// 2. `Release` is the last layer that acts on the response. It checks the authority after every other wait. It may also send a
-///    copy of the response early, so all changes to the response must have been made.
+/// 2. `Release` is the last layer that acts on the response. It checks the authority after every other wait. It may also send an
+///    early copy of the response to a node in the standby's region, which withholds the copy from its client until that standby has
+///    stored the revision. So all changes to the response must have been made before `Release`.
 /// 3. `Identity` changes the response's header, so it must see the response before `Release` does.
 /// 4. `UserChanges` can wait for standbys, so it must also see the response before `Release` checks the authority.
-/// 5. `Space` can reject a request, and can change or fail a response. So it lies between `Release` and the last two layers.
-/// 6. `SendDeadline` puts the end of the authority on a write. It can reject the write, so it precedes `Audit`.
-/// 7. `LeaseTtls` must record each grant and revocation that etcd has made, so it sees the response before any layer that can fail.
+/// 5. `Space` can reject a request, so it precedes `Audit`. It can change or fail a response, so it sees the response after
+///    `LeaseTtls` and before `Release`.
+/// 6. `SendDeadline` gives a write a deadline, so that the write is not sent after the hub's authority has ended. It can reject the
+///    write, so it precedes `Audit`.
+/// 7. `LeaseTtls` must record each grant and revocation of an etcd lease, so it sees the response before any layer that can fail.
 /// 8. `Audit` is next to etcd. It counts a write only when no layer can reject it any more, and records the write's revision before
 ///    any layer can delay the response.
 const LAYERS: [&dyn Layer; 8] = [
@@ -115,8 +118,9 @@ const HELD_BYTES_MAX: usize = 512 << 20;
 /// The `--max-request-bytes` that the docs recommend. It applies until the standbys' actual limits are known.
 const ASSUMED_REQUEST_BYTES: usize = 1_577_000;
 
-/// The longest time that a call waits for the home's lease or for a standby, before it is sent and again afterwards. Long enough
-/// for a failover, or for the site to replace a lost standby.
+/// The longest time that a call waits for the home's lease (the home's time-limited right to serve, not an etcd lease) or for a
+/// standby. The limit applies once before the call is sent to etcd, and again to the response. It is long enough for a failover, or
+/// for the site to replace a lost standby.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Like [`RELEASE_TIMEOUT`], for a request without a deadline of its own. Shorter than the 4 s that a node waits for a read index.
@@ -143,14 +147,14 @@ pub(crate) struct Gate {
     pub(crate) leases: Leases,
     is_managed: bool,
     send_grace: Duration,
-    /// The newest configuration. The time that a failover takes changes with the arbiter.
+    /// The current configuration, not a copy, because the failover timeout changes when the arbiter does.
     config: CurrentConfig,
     /// The lowest `--max-request-bytes` of any standby.
     pub(crate) standby_request_bytes: AtomicUsize,
     writes_in_flight: watch::Sender<usize>,
     /// Whether the current pause of writes has cancelled a lock request.
     has_cancelled_lock: AtomicBool,
-    /// The latest time at which the most recent switchover stops pausing writes.
+    /// The deadline of the last switchover's pause of writes.
     pause_ends: Mutex<Instant>,
     waiting: WaitingCalls,
     held_bytes: Semaphore,
@@ -229,6 +233,8 @@ impl Gate {
         if changes_election {
             return Err(EtcdError::PERMISSION_DENIED.into());
         }
+        // A login belongs to the class of writes, so a pause of writes applies to it. But it creates no revision, so `is_write`
+        // excludes it, and it does not wait until a standby can store writes.
         let is_write = class.is_write() && call.method != Method::AuthAuthenticate;
         let checks = if !is_for_client && !is_write && class != CallClass::Maintenance {
             Checks::REPLICATION
@@ -270,8 +276,8 @@ impl Gate {
             .await
     }
 
-    /// Fails unless the lease that `call` revokes has no reserved keys, as [`Call::spares_reserved_keys`] demands. The lookup need
-    /// not wait for a release, because no client sees its result.
+    /// Fails if the etcd lease that `call` revokes has reserved keys, or if the lookup of its keys fails. See
+    /// [`Call::spares_reserved_keys`]. The lookup need not wait for a release, because no client sees its result.
     async fn check_unreserved(&self, call: &Call) -> Result<(), CallError> {
         let LeaseRevokeRequest { id } = decode(call.message.clone())?;
         let lookup = Call {
@@ -365,7 +371,8 @@ impl Home for Gate {
     }
 
     async fn read_index(&self, kind: ReadIndex) -> Result<ResponseHeader, CallError> {
-        // Only a region's delegate combines the requests of several nodes. A hub has no delegate, so it makes the request itself.
+        // `Shared` lets a region's delegate (the node that relays the log to its region) combine the requests of several nodes. A
+        // hub has no delegate, so it makes the request itself.
         let kind = match kind {
             ReadIndex::Shared => ReadIndex::Anonymous,
             kind => kind,
@@ -380,8 +387,9 @@ impl Home for Gate {
             .await
     }
 
-    /// Returns the last change of each prefix with local reads. Unlike a read index, the result does not wait for a release: the
-    /// gateway waits until its replica has those revisions instead.
+    /// For each prefix that gateways may read without asking the home (*local reads*, see `serve::holds`), returns the revision of
+    /// its last change. Unlike a read index, the result does not wait until those revisions are released: the gateway waits until
+    /// its replica has them instead.
     async fn floors(&self, kind: ReadIndex) -> Result<Floors, CallError> {
         let local = |permit: Permit| async move {
             if !self.standbys.offers_floors() {
@@ -392,6 +400,7 @@ impl Home for Gate {
             let revision = self.etcd.read_index(kind).await?.revision;
             let floors = self.standbys.floors(started, Position { epoch, revision });
             let floors = timeout(QUERY_TIMEOUT, floors).await;
+            // Revision zero is always released, so this only confirms the hub's authority.
             self.release_query(&permit, Revision::ZERO, QUERY_TIMEOUT)
                 .await?;
             floors.map_err(|_| CallError::connection_lost())
@@ -422,6 +431,7 @@ impl Home for Gate {
     async fn auth_policy(&self, request: PolicyRequest) -> Result<AuthPolicy, CallError> {
         let local = |permit: Permit| async move {
             let policy = self.etcd.auth_policy(request).await?;
+            // Revision zero is always released, so this only confirms the hub's authority.
             self.release_query(&permit, Revision::ZERO, QUERY_TIMEOUT)
                 .await?;
             // With `move.lockout`, a switchover revokes permissions on this cluster. Do not return the policy in that state,

@@ -9,8 +9,8 @@
 //! 3. A gateway serves a read locally if it sent a probe less than W ago, and its replica has reached that probe's floor.
 //!
 //! This is linearizable because any change that a client has seen was committed at least W earlier, and so before the probe. A
-//! revision must therefore never be released early. That includes a new hub, which releases nothing for W because gateways may
-//! still rely on its predecessor's responses.
+//! revision must therefore never be released (shown to clients) early. That includes a new hub, which releases nothing for W
+//! because gateways may still rely on its predecessor's responses.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -55,7 +55,7 @@ impl LocalReads {
     /// The key that holds the setting, as JSON.
     pub const KEY: &[u8] = b"meridian/v1/local-reads";
 
-    /// Parses the record of [`Self::KEY`]. A value that is not valid turns local reads off.
+    /// Parses the key-value pair of [`Self::KEY`]. A value that is not valid turns local reads off.
     pub(crate) fn of(record: Option<&Record>) -> Self {
         let parsed = record.and_then(|record| serde_json::from_slice(record.fields().value).ok());
         parsed
@@ -198,7 +198,7 @@ impl Holds {
     }
 
     /// Examines the next commit of the log, and holds it if it changes a prefix. That includes commits that no call created, such
-    /// as the expiry of a lease.
+    /// as the expiry of an etcd lease.
     pub(crate) fn examine(&mut self, commit: &Commit) {
         let mut records = commit.records.iter();
         if let Some(record) = records.rfind(|record| record.key() == LocalReads::KEY) {

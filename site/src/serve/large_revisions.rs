@@ -20,7 +20,8 @@ const LARGE_TIME_MIN: Duration = Duration::from_millis(100);
 /// How long the hub may wait for its own etcd to send a revision. Until then, the size of that revision is unknown.
 const READ_TIME: Duration = Duration::from_secs(60);
 
-/// The number of large revisions that are remembered: many more than can be on their way to a standby that is in sync.
+/// The number of large revisions that are remembered: many more than can be on their way to a standby that is in sync (eligible for
+/// an automatic failover).
 const REVISIONS_MAX: usize = 1024;
 
 /// The newest large revisions, with the time that each may take.

@@ -26,8 +26,9 @@ use crate::{
 
 /// The log of the hub's own cluster.
 ///
-/// While the hub serves, each batch waits until the hub's election and the history check cover it. While the hub does not serve,
-/// batches pass unchecked. They then only keep the hub's buffer of recent revisions current, for when it serves again.
+/// While the hub serves, each batch waits until the hub's election is confirmed, and until the *history check* has shown that etcd
+/// has lost no revisions (see `tenure::continuity`). While the hub does not serve, batches pass unchecked. They then only keep the
+/// hub's buffer of recent revisions current, for when it serves again.
 #[derive(Clone)]
 pub(crate) struct ClusterLog {
     pub(crate) log: Arc<dyn Log>,
@@ -37,7 +38,7 @@ pub(crate) struct ClusterLog {
 }
 
 impl ClusterLog {
-    /// Waits until what etcd has just returned may be used. The reader sets the timeout.
+    /// Waits until what etcd has just returned may be used. It has no timeout, so a caller that needs a limit must apply its own.
     async fn confirm(&self) -> Result<(), LogError> {
         let permit = match &self.authority.state().authority {
             Authority::Serve { cluster, .. } => {

@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::role::record::with_timeout;
 
-/// The number of commits in a [`Tail`]. One commit is not enough, because the same lease can expire in both histories.
+/// The number of commits in a [`Tail`]. One commit is not enough, because the same etcd lease can expire in both histories.
 pub(crate) const TAIL_COMMITS: usize = 8;
 
 /// The first revision that a write creates.

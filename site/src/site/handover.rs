@@ -78,9 +78,9 @@ pub(super) enum Intention {
 /// The other hubs of a site that are not stopping.
 #[derive(Clone, Copy, Debug)]
 pub struct Remaining {
-    /// The number of hubs whose etcd has just served a linearizable read.
+    /// The number of hubs whose etcd has just served a linearizable read, and that neither wait for nor claim a turn to stop.
     pub working: usize,
-    /// The number of all hubs that stay, including those that may still be joining.
+    /// The number of all hubs that have responded and are not stopping yet, including those that may still be joining.
     pub running: usize,
 }
 
@@ -156,6 +156,8 @@ impl Site {
     async fn leave_synchronous_mode(&self) -> DropGuard {
         let siblings = self.siblings.clone();
         siblings.departures.fetch_add(1, Relaxed);
+        // The mirror has not advanced. This call makes the node report the standby's position, which includes `is_stopping`, before
+        // the next heartbeat.
         self.parts.node.mirror_advanced();
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
@@ -191,7 +193,9 @@ impl Site {
     /// That moves the home away from the site, and waits until writes no longer need the site as a standby. The hub keeps working
     /// meanwhile and afterwards.
     ///
-    /// Returns `true` if nothing had to be handed over. That can change when another hub of the site begins to stop.
+    /// Returns `true` if nothing had to be handed over. The caller may have to call again in that case, because the answer can
+    /// change when another hub of the site begins to stop. Returns `false` in all other cases: after a hand-over, a failure or a
+    /// timeout.
     pub async fn hand_over(&self, deadline: Instant) -> bool {
         if !self.parts.standbys.exist() {
             return true;
@@ -207,7 +211,7 @@ impl Site {
         result == Ok(false)
     }
 
-    /// Releases the site if too few of its hubs stay. Returns whether that was needed.
+    /// Releases the site (makes the installation independent of it) if too few of its hubs stay. Returns whether that was needed.
     async fn release_if_needed(&self) -> Result<bool, String> {
         let retry_until = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -242,6 +246,7 @@ impl Site {
     /// Marks this hub as stopping, and then returns the [`Self::intentions`] of the other hubs.
     async fn ask_siblings(&self) -> Vec<Intention> {
         self.siblings.note_stopping();
+        // Report the standby's position before the next heartbeat, because it includes whether the site is stopping.
         self.parts.node.mirror_advanced();
         self.intentions().await
     }
@@ -309,7 +314,9 @@ impl Site {
                 members.iter().map(|member| member.status()).collect();
             let successor = loop {
                 let Some(status) = statuses.next().await else {
-                    // No member in `members` qualifies. That list lacks a member that has only just been promoted, so ask etcd.
+                    // No member in `members` qualifies. That list may lack a newly promoted member, so ask etcd. Use etcd's answer
+                    // only if `members` has just this member. Otherwise the other members were asked above, and have failed the
+                    // check.
                     let mut others = own.members().await.ok()?;
                     others.retain(|member| !member.is_learner && member.id != leader);
                     if members.len() != 1 {
@@ -391,7 +398,8 @@ impl Site {
     }
 }
 
-/// Switches over to the first standby that passes the checks, beginning with the standby in sync.
+/// Switches over to the first standby that passes the checks. It begins with the standby *in sync*, the one that the arbiter allows
+/// to take over automatically.
 async fn move_home_away(driver: &SiteHandle) -> Result<(), Outcome> {
     let cx = &driver.cx;
     if cx.parts.pause.is_paused() {
@@ -438,7 +446,8 @@ async fn wait_until_dispensable(cx: &Context) {
         return;
     }
     if !failover.has_arbiter() {
-        // The home reacts at its next probe of etcd. Without an arbiter it announces nothing, so wait for two intervals.
+        // The home reacts at its next probe of etcd. Without an arbiter, this site cannot see that reaction, so wait for two
+        // intervals.
         return sleep(config.timeouts.arbiter_interval * 2).await;
     }
     let deadline = Instant::now() + config.timeouts.standby_timeout;

@@ -118,14 +118,15 @@ fn keep_majority(config: &SiteConfig, siblings: &[Intention]) -> bool {
 fn need_not_wait(config: &SiteConfig, purpose: StopPurpose, siblings: &[Intention]) -> bool {
     match purpose {
         StopPurpose::Restart => false,
-        // If all hubs want to stop, an operator is stopping the site, for example to uninstall. An upgrade never does that. A
-        // sibling that does not respond may only be slow, so in that case another sibling must have received a signal too.
+        // If all hubs want to stop, an operator is stopping the site, for example to uninstall. An upgrade never does that. If a
+        // sibling does not respond, it may only be slow. Then require that a responding sibling has received a signal too.
         StopPurpose::Replacement => {
             siblings.iter().all(|sibling| sibling.wants_to_stop())
                 && (siblings.len() + 1 >= config.hub_count()
                     || siblings.contains(&Intention::WaitsForTurn))
         }
-        // A hub can leave only while a majority of the site's hubs runs, even if those hubs are leaving too.
+        // Leaving removes the hub's etcd member, which needs a quorum. So stop now if enough siblings still run. Siblings that are
+        // about to leave count too, because their members still vote.
         StopPurpose::Departure => {
             let runs = |sibling: &&Intention| sibling.has_quorum() || sibling.wants_to_stop();
             config.can_work_with(siblings.iter().filter(runs).count())

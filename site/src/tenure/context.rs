@@ -125,7 +125,8 @@ pub(crate) struct Observed {
     /// Whether the checks of an automatic failover keep failing.
     pub(crate) cannot_take_over: bool,
     pub(crate) direct_writes: usize,
-    /// For each recent delete that bypassed the hub, whether a client certainly made it. Otherwise it may be the expiry of a lease.
+    /// For each recent delete that bypassed the hub, whether a client certainly made it. Otherwise it may be the expiry of an etcd
+    /// lease.
     pub(crate) deletes: std::collections::BTreeMap<Revision, bool>,
 }
 

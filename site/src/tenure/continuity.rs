@@ -8,7 +8,8 @@
 //!   revisions only while it is down, so no other check is needed in between.
 //!
 //! The result is one of the facts from which the hub's authority is derived, so responses wait during a comparison. A home that
-//! fails the comparison stops renewing its lease, so that the standby in sync takes over.
+//! fails the comparison stops renewing the home's lease (its time-limited right to serve), so that the standby in sync (eligible
+//! for an automatic failover) takes over.
 //!
 //! There is one exception. If the home has already continued without the lost revisions, it does not stop when the standby that has
 //! them returns. Its clients have seen later writes by then, and a failover would lose those.

@@ -58,9 +58,9 @@ pub enum MoveStep {
     Claim,
     /// Stopping the mirror.
     Stop,
-    /// Writing the record of the new epoch.
+    /// Writing the topology record of the new epoch.
     TakeOver,
-    /// Removing the standby's marker lease, and saving the new epoch.
+    /// Removing the etcd lease that marks the cluster as a standby, and saving the new epoch.
     Promote,
     /// Rolling back.
     Rollback,

@@ -150,7 +150,8 @@ fn last_site_recovers_without_its_state_file_and_its_record() {
 
 #[test]
 fn recovery_from_an_unsigned_record_keeps_the_cluster_id() {
-    // The run cannot settle, because the simulation rebuilds a standby only from a home that has all its history.
+    // The script ends with a deliberate error, so that `simulate` skips its final wait for the installation to settle. That wait
+    // would fail: the script compacts the home, and the simulation rebuilds a standby only from a home that has all its history.
     let ended = Err("the script has ended".to_owned());
     let run = simulate(SMALL, 1, async |world| {
         world.settle().await?;

@@ -241,7 +241,8 @@ fn via(world: &World, site: usize) -> Option<String> {
     world.hub(site).site()?.node().status().via
 }
 
-/// Lets only the first packets of each UDP flow from `EU` to a hub pass, in both directions and then in one.
+/// Drops each UDP flow from `EU` to a hub after its first packets. The first two rounds drop both directions, and the last round
+/// lets the hub's replies through.
 pub(super) async fn drop_flows_after_their_start(world: &World) -> Checked {
     for (passed, drops_replies) in [(30, true), (8, true), (30, false)] {
         let counts = Mutex::new(BTreeMap::<_, u32>::new());
@@ -293,7 +294,8 @@ pub(super) async fn catch_up_from_slow_history(world: &World, delay: Duration) -
     let cut = (world.network).cut(|from, to| (region_of(from) == SA) != (region_of(to) == SA));
     let client = world.client(world.gateway(US));
     let missed = client.put("missed").await.unwrap().revision;
-    // A restarted hub compares the last commits with its standby's.
+    // A restarted hub reads etcd's last commits, to compare them with its standby's. Write enough further revisions that `missed`
+    // is not among those commits.
     for _ in 0..=crate::serve::trail::TAIL_COMMITS * 2 {
         client.put("later").await.unwrap();
     }

@@ -1,7 +1,7 @@
 //! Simulated scenarios in which a managed etcd reaches its quota.
 //!
-//! The hub enforces that quota, so that etcd itself can still store a move of the home. Clients must see etcd's usual NOSPACE error
-//! and alarm, and must still be able to read and delete.
+//! The hub enforces a quota below etcd's own, so that etcd still has room to record a move of the home. Clients must see etcd's
+//! usual NOSPACE error and alarm, and must still be able to read and delete.
 
 use std::sync::{
     Arc,

@@ -1,8 +1,8 @@
 //! Runs a client's change of etcd's users to its end, even if the client gives up or the change is slow.
 //!
 //! The home's hub keeps a copy of the users for the standbys, and updates it from etcd's response to each change. Without that
-//! response the copy would be wrong. No standby would then be in sync until the hub has read a snapshot of etcd, which can take
-//! minutes. So a change that has begun runs in its own task.
+//! response the copy would be wrong. No standby would then be in sync (eligible for an automatic failover) until the hub has read a
+//! snapshot of etcd, which can take minutes. So a change that has begun runs in its own task.
 //!
 //! A write may normally be sent only until the hub's election or the home's lease runs out. Hashing a password can take longer than
 //! that, so [`Renewals`] extends the deadline for as long as the hub renews its authority without a gap.

@@ -3,8 +3,9 @@
 //! Users are not in the revision log, so the home's hub sends them to each standby as an [`Update`]. The tasks in `tenure::users`
 //! do the sending and copying, and record their progress here:
 //!
-//! - At the home, [`AtHome`] has the version that each standby has confirmed. A standby that lacks a change is not in sync, and in
-//!   synchronous mode a change is acknowledged only when the required standbys have it.
+//! - At the home, [`AtHome`] has the version that each standby has confirmed. A standby that lacks a change is not in sync
+//!   (eligible for an automatic failover), and in synchronous mode a change is acknowledged only when the required standbys have
+//!   it.
 //! - At a standby, [`Received`] has the last update. The standby refuses an automatic failover until it has copied that update.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -136,7 +136,7 @@ async fn read(
             FAILURE => return Err(Failure::decode(frame).unwrap_or_else(connection_lost)),
             CREDIT => flow
                 .add_credit(prost::encoding::decode_varint(&mut frame).map_err(connection_lost)?),
-            // Ignore a tag from a later release.
+            // Ignore a tag from a later version of Meridian.
             _ => {}
         }
     }

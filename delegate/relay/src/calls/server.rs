@@ -205,8 +205,8 @@ fn frames((body, payload): (ResponseBody, Option<Bytes>)) -> FrameBuffer {
     payload.into_iter().fold(frames, FrameBuffer::frame)
 }
 
-/// Like [`respond`], but if a response arrives from `early` before its revision is released, sends that response at once.
-/// The call's final result then follows as a confirmation without a payload.
+/// Like [`respond`], but if a response arrives from `early` before its revision is released (visible to clients), sends that
+/// response at once. The call's final result then follows as a confirmation without a payload.
 async fn respond_early(
     mut send: SendStream,
     recv: RecvStream,

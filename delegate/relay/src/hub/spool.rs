@@ -212,6 +212,9 @@ impl Spool {
     }
 
     /// Starts to save the log, unless the log is already being saved for an earlier download.
+    ///
+    /// A standby restores the database before it reads the log, and a larger database takes longer. So `database_bytes` determines
+    /// how long the log is kept without a reader. `bytes_max` limits the log's size.
     fn save_log(&self, database_bytes: u64, bytes_max: u64) -> io::Result<()> {
         let running = self.saved_log.lock().upgrade();
         if let Some(log) = running.filter(|log| log.is_recording()) {

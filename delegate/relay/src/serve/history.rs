@@ -165,8 +165,8 @@ impl<'s> History<'s> {
 }
 
 pub(super) fn replica_history(server: &LogServer, from: Revision) -> Option<Vec<Commit>> {
-    // Do not read an unreleased revision from the replica, because that could deadlock. The replica gets a revision
-    // only after its release, and the release waits for the standby, which may be this subscriber.
+    // Do not read an unreleased revision (one that clients may not see yet) from the replica, because that could deadlock. The
+    // replica gets a revision only after its release, and the release waits for the standby, which may be this subscriber.
     if server.relay.at().is_none() || server.relay.withholds(from) {
         return None;
     }

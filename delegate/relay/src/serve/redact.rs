@@ -1,7 +1,7 @@
 //! Removes the keys that a subscriber's certificate does not allow from the log that is sent to it.
 //!
-//! All other subscribers get the hub's compressed batches unchanged. For a certificate that is restricted to key prefixes,
-//! each batch has to be decoded, filtered and compressed again.
+//! Unrestricted subscribers get the hub's compressed batches unchanged. For a certificate that is restricted to key prefixes, each
+//! batch has to be decoded, filtered and compressed again.
 
 use meridian_keyspace::{KeyScope, Record, Revision};
 use meridian_revlog::{Batch, DecodeError, Decoder, Encoder, Epoch};

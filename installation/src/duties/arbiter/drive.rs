@@ -1,4 +1,4 @@
-//! The I/O of the duty that maintains the arbiter (the etcd cluster or bucket that grants the home its lease).
+//! The I/O of the duty (control loop) that maintains the arbiter (the etcd cluster or bucket that grants the home its lease).
 //!
 //! On the home's elected hub, this module probes the arbiter's members, passes the results to `plan.rs`, and writes each
 //! step to the installation's record. A machine that is assigned to run a member of the arbiter is the *holder* of a
@@ -76,8 +76,8 @@ impl HubMachine {
         Ok(Seats::connect(self, record.clone())?.silent().await)
     }
 
-    /// Whether the arbiter has a member whose address belongs to no present or former machine. Only a thief can have added
-    /// such a member, and it can keep other members from joining.
+    /// Whether the arbiter has a member whose address belongs to no present or former machine. Only the thief of a machine can have
+    /// added such a member, and it can keep other members from joining.
     pub(crate) async fn has_foreign_member(&self, record: &Arc<Record>) -> Result<bool> {
         let machines = record.machines.iter().chain(&record.removed);
         let known: Vec<_> = machines

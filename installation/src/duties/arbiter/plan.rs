@@ -7,7 +7,7 @@
 //! Changing the arbiter has three steps, and each step can be repeated (decision 0055):
 //!
 //! 1. The new arbiter is made ready, while the old arbiter still grants leases.
-//! 2. The home closes the old arbiter. From then on, the home's lease comes only from the promises of the other sites.
+//! 2. The home closes the old arbiter. From then on, the home's lease comes only from the other sites' promises not to take over.
 //! 3. The installation's record names the new arbiter.
 //!
 //! Two arbiters must never both grant a lease, so a closed arbiter never opens again. If the operator takes a change back
@@ -63,7 +63,7 @@ pub(crate) enum Step {
         from: PublicKey,
         to: PublicKey,
     },
-    /// Founds a cluster, in place of any cluster that has never been used.
+    /// Creates a cluster, in place of any cluster that has never been used.
     FoundCluster,
     /// Stops the members of a cluster that has never been used.
     DissolveCluster,

@@ -2,7 +2,7 @@
 //!
 //! - [`Exchange`] holds this machine's settings and its report. On a hub, it also answers the long-polling
 //!   [`HubRequest::Sync`] of other machines, and collects their reports.
-//! - [`HubExchange`] is the duty that polls one hub. `plan.rs` decides its steps.
+//! - [`HubExchange`] is the duty (control loop) that polls one hub. `plan.rs` decides its steps.
 //! - The methods of [`LocalRecord`] here perform a machine's first start, announce a new address, and react to a hub's refusal.
 
 use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
@@ -65,7 +65,7 @@ struct HubExchange {
     reply: Reply,
 }
 
-/// While this guard exists, the hub counts the machine as running.
+/// While this value exists, the hub counts the machine as running.
 struct OpenRequest<'a> {
     reports: &'a Mutex<Reports>,
     id: String,

@@ -4,7 +4,7 @@
 //! [`Planner`] repeats: send the request, adopt the record, merge the settings, pause.
 //!
 //! The difficulty is that a hub can be wrong. It may have missed a recovery (a run of `meridian recover`), or it may have
-//! missed the removal of a stolen hub and now repeat what the thief has sent. So:
+//! missed the removal of a stolen hub and now repeat what that hub's thief has sent. So:
 //!
 //! - Settings count only if they come from a trusted hub.
 //! - A machine stops as removed only if it trusts the hub, or the hub proves a later recovery.

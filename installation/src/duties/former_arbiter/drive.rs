@@ -1,4 +1,5 @@
-//! The I/O of the duty that closes an abandoned bucket: the request to the bucket, and the change of the record.
+//! The I/O of the duty (control loop) that closes an abandoned bucket: the request to the bucket, and the change of the record (the
+//! installation's list of machines).
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
-    /// Closes the bucket, and then deletes it from the record. Only the first failure is logged.
+    /// Closes the bucket, and then deletes it from the record (the installation's list of machines). Only the first failure is logged.
     Close { is_first: bool },
     /// Deletes the bucket from the record without having closed it.
     GiveUp,

@@ -1,4 +1,4 @@
-//! The I/O of the duty that keeps one managed etcd member running and in its cluster.
+//! The I/O of the duty (control loop) that keeps one managed etcd member running and in its cluster.
 //!
 //! [`Member`] examines the etcd process, the member's files and the cluster's other members, and passes those facts to
 //! `plan.rs`. It then performs the step: it starts or stops etcd, changes the cluster's member list, or replaces the data
@@ -80,8 +80,8 @@ impl Duty for Member {
             (Some(running), Some(config)) if running.config.launch != config.launch => {
                 ProcessState::Outdated
             }
-            // The member must restart, which closes the connections of a removed machine. Ignore errors here: a thief must
-            // not be able to prevent the restart by making etcd reject this node's calls.
+            // The member must restart, which closes the connections of a removed machine. Ignore errors here: the thief of that
+            // machine must not be able to prevent the restart by making etcd reject this node's calls.
             (Some(running), Some(config))
                 if running.config.restart_version != config.restart_version =>
             {

@@ -5,7 +5,7 @@
 //! 1. An interrupted replacement of the data directory is finished.
 //! 2. If the other members have a quorum, the member resumes if they list it and its data is usable. Otherwise it sets its
 //!    data aside, and joins them as a learner.
-//! 3. If the member has a *permit* (a file that allows it to found a cluster once), it founds the cluster.
+//! 3. If the member has a *permit* (a file that allows it to create a cluster once), it creates the cluster.
 //! 4. A member with data resumes. A member without data waits.
 //!
 //! A running learner is promoted. A running voter removes the members of removed machines, and restarts in its turn after
@@ -136,7 +136,7 @@ pub(crate) struct Upgrade {
     pub(crate) members: BTreeMap<u64, Status>,
 }
 
-/// A data directory with which the member founds its site's next cluster. The other members then join that cluster.
+/// A data directory with which the member creates its site's next cluster. The other members then join that cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Replacement {
     pub(crate) data: PathBuf,
@@ -152,7 +152,7 @@ pub(crate) struct Replacement {
 #[derive(Debug)]
 pub(crate) enum Step {
     FinishReplacement,
-    /// Founds a new cluster from the stopped member's own database.
+    /// Creates a new cluster from the stopped member's own database.
     FoundFromOwnData,
     FoundFromSetAside,
     FoundFromRestored,
@@ -206,7 +206,7 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    /// Whether the member has no usable data, and may found a cluster from the home's snapshot.
+    /// Whether the member has no usable data, and may create a cluster from the home's snapshot.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.needs_snapshot
     }

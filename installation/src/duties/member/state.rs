@@ -1,4 +1,5 @@
-//! The state of this machine's two managed etcd members (one of the site, one of the arbiter), as the other duties see it.
+//! The state of this machine's two managed etcd members (one of the site, one of the arbiter), as the machine's other duties
+//! (control loops) see it.
 //!
 //! The other duties write the members' configuration and a repair's request here. The members' duties write their state.
 
@@ -16,7 +17,7 @@ use crate::etcd::{Kind, MemberOptions, Members, metrics::Scraper, sync_probe::Sy
 /// This machine's etcd members: how they should run, and their current state.
 pub(crate) struct LocalMembers {
     pub(crate) options: MemberOptions,
-    /// The configurations that follow from the record and the options.
+    /// The configurations that follow from the record (the installation's list of machines) and the options.
     pub(crate) configs: watch::Sender<Members>,
     pub(crate) site: watch::Sender<MemberState>,
     pub(crate) arbiter: watch::Sender<MemberState>,

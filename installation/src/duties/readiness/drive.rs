@@ -1,7 +1,7 @@
 //! Reports the machine's health for `/readyz` and for the rollout of settings, and probes the other machines after a start.
 //!
-//! [`Readiness`] combines the health of the node with that of its etcd members. [`OutageWatch`] is the duty that finds out
-//! whether the machine has started during an outage of the whole site or home. Such a machine counts as ready, so that an
+//! [`Readiness`] combines the health of the node with that of its etcd members. [`OutageWatch`] is the duty (control loop) that
+//! finds out whether the machine has started during an outage of the whole site or home. Such a machine counts as ready, so that an
 //! upgrade with a fix can continue. `plan.rs` has the rules.
 
 use std::{future::pending, sync::Arc, time::Duration};

@@ -257,7 +257,8 @@ mod tests {
     use super::{MemberHealth::*, *};
     use crate::record::tests::machine;
 
-    /// Three machines in the home `us`, three in `eu`, and a witness. The first of each region has a seat at the arbiter.
+    /// Three machines in the home `us`, three in `eu`, and a witness. The first of each region has a seat (runs a member) at the
+    /// arbiter.
     fn facts(me: usize, reachable: &[usize]) -> Facts {
         let mut record = Record::default();
         for (index, region) in ["us", "us", "us", "eu", "eu", "eu", "ap"]

@@ -1,8 +1,8 @@
 //! The I/O of `meridian recover` and `meridian restore`: performs an operator's [`Order`] on a hub, and reports its progress.
 //!
-//! `plan.rs` decides what the order does. This module asks the machines of all sites for their data, runs the checks, and
-//! stores the new record (the installation's list of machines). Storing the record commits the order: the other duties then
-//! finish it, even if the command is interrupted.
+//! `plan.rs` decides what the order does. This module asks the hubs of all sites for their data, runs the checks, and stores the
+//! new record (the installation's list of machines). Storing the record commits the order: the machine's other *duties* (the
+//! control loops that make a machine match the record) then finish it, even if the command is interrupted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -100,7 +100,8 @@ pub(crate) async fn execute(
     }
 }
 
-/// Lets `machine` found its site's next cluster from the home's data, unless the site has changed since `seen`.
+/// Records that `machine` will create a new cluster for its site from the home's data. `seen` is the record on which that decision
+/// was based. Fails if the site has had another recovery since then, or has become the home.
 pub(crate) async fn rebuild(machine: &HubMachine, seen: &Record) -> Result<()> {
     let HubMachine { local, hub, .. } = machine;
     let change = |record: &mut Record| Ok(found_again(record, seen, &local.me, hub.newest_home())?);
@@ -263,9 +264,13 @@ impl Recovery {
         result.and(blocking(|| files.remove(TRIAL)))
     }
 
+    /// Collects the facts from which the plan chooses an action: each hub's *outlook* (its report of its site's data and of the
+    /// home), and the state of this machine's etcd member.
     async fn facts(&self) -> Result<Facts> {
         let HubMachine { driver, local, hub } = &self.machine;
         let record = local.get();
+        // These are the machines that this node has locked out although the record still lists them. They may be stolen, so do not
+        // ask them.
         let missed = local.missed_removals();
         let mut probes = Vec::new();
         for site_hub in record.hubs() {
@@ -284,9 +289,11 @@ impl Recovery {
             machine.key == local.me.key && outlook.as_ref().is_some_and(|own| own.has_quorum)
         });
         let generation = record.generation(Kind::Site, &local.me.region);
+        // The *permit* is a file that allows the member to create the cluster of this generation once.
         let permit = blocking(|| driver.site_files()?.permit(generation));
         let mut facts = Facts {
             is_restored: has_quorum && hub.is_restored().await?,
+            // A member sets its data aside before it joins a cluster. Such a database has no generation, and may be old.
             has_only_set_aside_data: !has_quorum
                 && blocking(|| driver.site_files()?.best_database(&*driver.etcd))
                     .is_some_and(|best| best.generation.is_none()),
@@ -302,11 +309,16 @@ impl Recovery {
             },
             record,
         };
+        // A locked-out hub can still renew the home's lease, so that other sites report a working home. That must not prevent the
+        // recovery.
         facts.ignore_homes_of(&missed);
         Ok(facts)
     }
 
     /// Stores the record that makes this site the home. Returns its epoch.
+    ///
+    /// With an `origin`, this machine also creates a new cluster for the site, from the data that `origin` names. Without an
+    /// `origin`, the site keeps its cluster.
     async fn take_over(&self, facts: &Facts, origin: Option<Origin>) -> Result<Epoch> {
         let HubMachine { local, hub, .. } = &self.machine;
         let record = local.get().next_version(local.now());
@@ -322,10 +334,13 @@ impl Recovery {
         let record = facts.recovered(origin, takeover)?;
         let epoch = record.recovery_epoch();
         if let Some(origin) = origin {
-            // Grant the permit to found the new cluster before storing the record. The permit has no effect until the
-            // record names its generation.
+            // Write the permit to create the new cluster first. Storing the record commits the order, so a crash after that must
+            // not leave the member without a permit. A crash in between is harmless: the permit has no effect until the record
+            // names its generation.
             blocking(|| self.grant(origin, record.generation(Kind::Site, &local.me.region)))?;
         }
+        // Before a restore, give the record to another site. If this machine crashed with the only copy, the other sites would
+        // continue, and the restore would undo their writes when this machine returned.
         if facts.shares_first(origin) {
             local.propose(&record).await;
         }
@@ -334,6 +349,7 @@ impl Recovery {
         Ok(epoch)
     }
 
+    /// Writes the permit that allows this machine's member to create the cluster of `generation` from `origin`.
     fn grant(&self, origin: Origin, generation: i64) -> Result<()> {
         let driver = &self.machine.driver;
         let files = driver.site_files().context("this machine runs no member")?;
@@ -351,8 +367,10 @@ impl Recovery {
         files.grant(origin, generation)
     }
 
+    /// Reports to the operator that the order is still busy with `activity`, and lists the machine's problems.
     async fn remind(&self, activity: &str) {
-        // Restore the hubs' etcd login if necessary. The order may be stuck because a thief has changed the password.
+        // Restore the hubs' etcd login if necessary. The order may be stuck because someone with a stolen machine's credentials has
+        // changed the password.
         let _ = self.machine.restore_login().await;
         let mut parts = vec![format!("still {activity}")];
         let problems = &self.machine.driver.problems;

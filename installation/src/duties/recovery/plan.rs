@@ -95,11 +95,12 @@ pub(crate) struct Facts {
     pub(crate) epoch: Epoch,
     /// Whether this site's cluster was restored from a backup, and has not started an epoch since.
     pub(crate) is_restored: bool,
-    /// Whether a thief has added a member to the arbiter.
+    /// Whether the thief of a machine has added a member to the arbiter.
     pub(crate) has_foreign_member: bool,
     pub(crate) is_paused: bool,
     pub(crate) has_only_set_aside_data: bool,
-    /// The member's permit to found a cluster, unless the member has tried to use the permit and failed.
+    /// The member's *permit* (a file that allows it to create a cluster once), unless the member has tried to use the permit and
+    /// failed.
     pub(crate) permit: Option<Origin>,
 }
 
@@ -538,7 +539,7 @@ fn choose(order: &Order, facts: &Facts) -> Result<Plan, OrderError> {
         facts.permit,
         Some(Origin::OwnData | Origin::SetAside | Origin::Restored)
     );
-    // Wait for an earlier recovery that is still founding its cluster. Any other unfinished recovery is simply replaced,
+    // Wait for an earlier recovery that is still creating its cluster. Any other unfinished recovery is simply replaced,
     // because a hub without a topology record acts only on a new recovery.
     if let Some(last) =
         last.filter(|last| is_founding && Epoch::ZERO < facts.epoch && facts.epoch < last.epoch)
@@ -678,7 +679,7 @@ fn rebuild(facts: &Facts, home: &str) -> Result<Plan, OrderError> {
     })
 }
 
-/// Lets `me` found its site's next cluster from the data of `home`, unless the site has changed since `seen`.
+/// Records that `me` will create its site's next cluster from the data of `home`, unless the site has changed since `seen`.
 pub(crate) fn found_again(
     record: &mut Record,
     seen: &Record,
@@ -724,7 +725,7 @@ pub(crate) struct Observation {
     pub(crate) outlook: Option<Outlook>,
     /// Whether the site follows the home. This is checked only if the goal is a standby, and the site has a quorum.
     pub(crate) follows_home: bool,
-    /// The advice, if the member cannot found its cluster from restored data.
+    /// The advice, if the member cannot create its cluster from restored data.
     pub(crate) failed_restore: Option<String>,
     pub(crate) is_interrupted: bool,
 }

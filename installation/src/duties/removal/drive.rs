@@ -29,7 +29,7 @@ use crate::{
 /// Time to read the newest record from a home that works.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The duty of handling one request to remove a machine.
+/// The duty (control loop) of handling one request to remove a machine.
 struct MachineRemoval {
     machine: HubMachine,
     case: Arc<Case>,
@@ -69,7 +69,7 @@ pub(crate) async fn remove(
     run(machine, Request::Remove { caller, removals }, commit).await
 }
 
-/// Makes this hub refuse the stolen machine named `id` from now on. Also restores the hubs' etcd login, which the thief may
+/// Makes this hub refuse the stolen machine named `id` from now on. Also restores the hubs' etcd login, which the machine's thief may
 /// have changed to stop the home.
 pub(crate) async fn lock_out(machine: &HubMachine, id: &str) -> Result<(), Refusal> {
     machine.local.lock_out(id).map_err(Refusal::rejected)?;

@@ -3,15 +3,19 @@
 //! The [`Planner`] leads one request through these stages:
 //!
 //! 1. If the machine has a member of the home's cluster, a majority of the other voters must respond.
-//! 2. If the machine has a member of the arbiter (it holds a *seat*), the home must still get its lease afterwards, and the
-//!    arbiter must still be able to admit a new member. This check is skipped for a stolen machine.
-//! 3. The change of the record is tried as a dry run.
-//! 4. The machine's etcd members are removed from the clusters that need their votes for that. A hub that removes itself
-//!    hands its roles over first.
+//! 2. If the machine has a member of the arbiter (it holds a *seat*), the home must still get the *home's lease* (its time-limited
+//!    right to serve) afterwards, and the arbiter must still be able to admit a new member. This check is skipped for a stolen
+//!    machine.
+//! 3. The change of the record (the installation's list of machines) is tried as a dry run.
+//! 4. If a cluster needs the machine's vote to remove the machine's etcd member, that member is removed now, while it still runs. A
+//!    hub that removes itself hands its roles over first.
 //! 5. The record is stored.
 //!
-//! A removal must never leave a cluster waiting for the vote of a machine that will not start again. And a thief must never
-//! be able to prevent the removal of the stolen machine by making a call fail.
+//! A removal must never leave a cluster waiting for the vote of a machine that will not start again. And a *thief* (whoever
+//! controls a stolen machine or its keys) must never be able to prevent the removal of that machine by making a call fail.
+//!
+//! [`check_replacement`] makes a related decision: whether a new machine may take the name and place of a listed machine. It may do
+//! so only if the listed machine is gone.
 
 #[cfg(test)]
 mod tests;
@@ -316,8 +320,9 @@ impl Planner {
             }
             Answer::Quorum(_, None) | Answer::MemberRemoved(Ok(())) => {}
             Answer::MemberRemoved(Err(reason)) => {
-                // A thief can make the removal of the member fail. So continue anyway if the machine may be stolen. A
-                // recovery then replaces the cluster.
+                // A thief can make the removal of the member fail. So continue anyway if the machine may be stolen. A recovery then
+                // replaces the cluster. Every witness that an operator removes is treated that way, even if it was not reported as
+                // stolen.
                 let may_be_stolen = self.case.is_theft() || leaving.machine.role == Role::Witness;
                 if self.case.is_voluntary() || !may_be_stolen {
                     return Err(Refusal::Unavailable(reason.clone()));
@@ -333,9 +338,12 @@ impl Planner {
     /// Refuses a removal that leaves the arbiter with one voter and one silent member. Without a quorum, the arbiter could
     /// replace neither of them.
     ///
-    /// Also delays the arbiter's only voter, if that machine asks to leave, until the next holder of a seat has joined.
+    /// Also refuses, for now, to let the arbiter's only voter leave at its own request. It may leave once the next holder of a seat
+    /// has joined.
     fn check_remaining_seats(&mut self, leaving: &Leaving<'_>) -> Result<(), Obstacle> {
         match leaving.missing_voter(&self.silent) {
+            // The removal is refused in both of the next cases. The probe only chooses the advice: if the silent holder's node
+            // responds, its member is probably still joining.
             Some(missing) if missing.role == Role::Site => {
                 self.start(Call::ProbeHolder(missing.clone().into()));
                 Ok(())
@@ -384,7 +392,8 @@ impl Quorum {
 
 /// Returns the `trusted` hubs that must be probed before [`apply_removals`].
 ///
-/// Probes are needed only when the removal of a hub is stored, because the hubs that miss that removal are suspended.
+/// Probes are needed only when the removal of a hub is stored. A hub that does not respond misses that removal, and may go on
+/// following the removed hub. So the record marks it as *suspended*: no machine trusts it until it has caught up.
 pub(super) fn hubs_to_probe<'a>(
     record: &Record,
     mut trusted: Vec<&'a Machine>,
@@ -425,6 +434,9 @@ pub(super) fn apply_removals(
                 .any(|removal| record.has_revoked(&removal.key)),
         "the list of machines has just changed. Repeat the command"
     );
+    // A removal can begin a *rotation*, the replacement of a root CA, after which the operator must be shown what to copy. An
+    // operator who removes a stolen machine is shown that by the command. If no operator has asked for the removal, record that
+    // this is still to be done.
     match caller {
         Some(_) if removals.iter().any(|removal| removal.is_stolen) => {
             record.is_rotation_unannounced = false
@@ -506,8 +518,9 @@ impl<'a> Leaving<'a> {
         )
     }
 
-    /// Fails unless every other site works. Without the arbiter's quorum, the home gets its lease only from the promises of
-    /// all other sites. `answers` are the outlooks of their hubs.
+    /// Fails unless every other site works. Without the arbiter's quorum, the home keeps its lease only while every other site
+    /// *promises* not to take over. `answers` has the *outlook* of each hub of those sites: its report of its site's state, or
+    /// `None` if the hub has not responded.
     fn check_standbys(&self, answers: &[(Machine, Option<Outlook>)]) -> Result<(), Obstacle> {
         let works = |region: &str| {
             let mut site = answers.iter().filter(|(hub, _)| hub.region == region);
@@ -525,7 +538,8 @@ impl<'a> Leaving<'a> {
         }
     }
 
-    /// Returns the silent holder of a seat whose vote the arbiter's other voter would lack. `None` if there is no other voter.
+    /// Returns another holder of a seat whose member is `silent`, that is, does not vote. Returns `None` if all or none of the
+    /// other holders vote.
     fn missing_voter(&self, silent: &[PublicKey]) -> Option<&'a Machine> {
         let others = self.others(self.record.arbiter());
         if silent.len() == others.len() {
@@ -548,7 +562,7 @@ impl<'a> Leaving<'a> {
         }
     }
 
-    /// Delays the arbiter's only voter until the next holder of a seat has joined it.
+    /// Fails if the machine is the arbiter's only voter, and other holders of seats have yet to join.
     fn check_other_voter(&self, silent: &[PublicKey]) -> Result<(), Obstacle> {
         let others = self.others(self.record.arbiter());
         match others.first() {

@@ -1,4 +1,4 @@
-//! The I/O of the duty that repairs a site whose data has diverged from the home's, is outdated, or is missing.
+//! The I/O of the duty (control loop) that repairs a site whose data has diverged from the home's, is outdated, or is missing.
 //!
 //! [`Repair`] compares the site with the home, and passes the result to `plan.rs`. It then saves the lost writes, prepares
 //! new data in a working directory, and replaces the data. For managed etcd, the member's own duty performs the

@@ -26,7 +26,7 @@ use crate::hub::HomeState;
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) struct Facts {
-    /// Whether the member has no usable data, and may found a cluster.
+    /// Whether the member has no usable data, and may create a cluster.
     pub(crate) needs_snapshot: bool,
     pub(crate) comparison: Comparison,
     pub(crate) is_managed: bool,

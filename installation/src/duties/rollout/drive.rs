@@ -1,4 +1,4 @@
-//! The I/O of the duty that applies the installation's shared settings on this machine.
+//! The I/O of the duty (control loop) that applies the installation's shared settings on this machine.
 //!
 //! [`Rollout`] compares the wanted settings with the settings in use, and passes them to `plan.rs` with the node's health.
 //! It then reloads the settings, or asks every hub for a *turn* to restart and makes the node restart. In each round it

@@ -165,8 +165,8 @@ impl Reports {
         let mut lagging = Lagging::default();
         for machine in at.record.started() {
             match self.of(machine, at.now) {
-                // The reported version must not be above this hub's own. A higher version comes from a record that only a
-                // removed hub has, so it confirms nothing.
+                // The reported version must not be above this hub's own. A higher version comes from a record (the installation's
+                // list of machines) that only a removed hub has, so it confirms nothing.
                 Some(report)
                     if (access_version..=at.record.access_version).contains(&report.enforced) => {}
                 Some(_) => lagging.running.push(machine.id().to_string()),

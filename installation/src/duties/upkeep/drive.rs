@@ -1,4 +1,4 @@
-//! The I/O of three small duties that keep a machine in step with the record (the installation's list of machines).
+//! The I/O of three small duties (control loops) that keep a machine in step with the record (the installation's list of machines).
 //!
 //! - [`Configuration`] applies each new record: first to the etcd members, and then to the hub and the links.
 //! - [`Certificate`] renews the node's certificate when it is due, or when the record calls for another issuer.

@@ -1,4 +1,4 @@
-//! Decides the steps of two small duties. It does no I/O.
+//! Decides the steps of two small duties (control loops). It does no I/O.
 //!
 //! - [`configure`] decides when a new record (the installation's list of machines) is applied to the etcd members, and when
 //!   to the hub and the links.
@@ -90,7 +90,7 @@ pub(crate) enum RecordStep {
     RevokeTokens(Vec<String>),
     DropGateways(Vec<PublicKey>),
     AddClients,
-    /// Founds the site's cluster again, from the home's data.
+    /// Creates the site's cluster again, from the home's data.
     Rebuild,
 }
 

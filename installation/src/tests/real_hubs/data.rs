@@ -1,6 +1,10 @@
-//! Gives the simulation's model of etcd real keys, so that real hubs can run against it.
+//! Adds real key-value data to the simulation's model of etcd, so that real hubs can run against it.
 //!
-//! Each simulated cluster is backed by an embedded home. Each write in the model corresponds to a copy of that home's disk.
+//! The model tracks only members, quorums and abstract writes. Here each simulated cluster also gets an [`EmbeddedHome`], an
+//! in-process store with etcd's API. Despite its name, that store backs every cluster: the home's, a standby's or the arbiter's.
+//!
+//! Whenever a store's in-memory disk has changed, the model gets one new write, and a copy of the disk is saved for that write.
+//! When the model creates a cluster from an earlier write, as in a restore, the cluster's store starts from the saved copy.
 
 use std::{
     collections::BTreeMap,
@@ -48,7 +52,7 @@ pub(in crate::tests) struct Data {
 struct Server {
     home: Arc<EmbeddedHome>,
     disk: MemoryDisk,
-    /// How much of the disk the members have.
+    /// The disk's index when the disk was last committed to the model's members.
     stored: usize,
 }
 
@@ -71,7 +75,7 @@ impl State {
         self.data.as_mut().expect("the hubs are real")
     }
 
-    /// Gives the members of each quorum what their cluster has written.
+    /// Commits each cluster's new data as one write in the model, if the cluster has a quorum.
     pub(in crate::tests) fn store_data(&mut self) {
         let clusters: Vec<_> = self.data().servers.keys().copied().collect();
         for cluster in clusters {
@@ -223,6 +227,7 @@ impl Home for Client {
     }
 
     fn connections(&self) -> u64 {
+        // Callers only need a number that changes when the member has restarted, so the member's start time serves as the count.
         self.connected.load(Relaxed)
     }
 

@@ -17,7 +17,8 @@ use crate::{
     tests::{SHAPES, check_all, sample, secs},
 };
 
-/// How long each loss lasts before the check. This is longer than any wait that the status's verdict asks for.
+/// How long each loss lasts before the check. This is longer than the grace periods during which the status attributes an outage to
+/// an election or to a node that is still connecting.
 const OUTAGE_SECONDS: u64 = 20;
 
 #[test]
@@ -44,7 +45,7 @@ fn check_losses(counts: RangeInclusive<u32>) -> Result<()> {
             (set.trailing_ones() as usize) < hubs && counts.contains(&set.count_ones())
         });
         let sets: Vec<_> = sets.step_by(sample(37)).collect();
-        // Each simulated write copies the whole history, so an old installation is slower than the set-up of a new one.
+        // Start a new installation every five cases, because each simulated write copies the whole history and so gets slower.
         for sets in sets.chunks(5) {
             run(shape, async |installation| {
                 for set in sets {
@@ -72,7 +73,8 @@ impl Installation<'_> {
         let name = |host: &usize| self.world.lock().hosts[*host].machine.id().to_string();
         let mut names: Vec<_> = lost.iter().map(name).collect();
         names.sort();
-        // A page that was open before has the last status of the lost machines.
+        // Check two views of the status. A status page that was open before the loss still has the last reports of the lost
+        // machines. A page that is opened afterwards has none.
         let mut open_page = Observation::default();
         let before = self.assess(&mut open_page).await?;
         self.world.lose(lost);
@@ -103,7 +105,7 @@ impl Installation<'_> {
                 continue;
             };
             let driver = self.world.lock().driver(host).context("it does not run")?;
-            // The writes of an earlier failover are another cause.
+            // A failover in an earlier case may have lost writes, which the status would report as a second item. Acknowledge them.
             driver.acknowledge()?;
             let reader = site.clone();
             let read = self

@@ -1,10 +1,16 @@
 //! The main loop of a parity mirror: sends the home's revisions to the standby, one batch at a time.
 //!
-//! Each revision is a transaction that compares the *guard*, a reserved key, and so applies only directly after its predecessor.
+//! Each revision is written by one transaction. The transaction compares and updates the *guard*, a reserved key, so the revision
+//! applies only directly after its predecessor.
+//!
+//! Pipelined transactions can reach raft out of order. So a transaction may also carry the revisions just before its own as
+//! *alternatives*, each with its own comparison of the guard. It applies at most one of its revisions, whichever is next, and the
+//! response says which (see `plan.rs`).
+//!
 //! One round of the loop:
 //!
 //! 1. Plans the next revisions of the log, and queues them.
-//! 2. Grants the leases that their keys need.
+//! 2. Grants the etcd leases that their keys need.
 //! 3. Sends a batch: as raft proposals to the standby's peer port if possible, and otherwise as pipelined transactions.
 //! 4. Removes the revisions that the standby has confirmed from the queue, and reports the new position.
 //!
@@ -66,8 +72,8 @@ const BLOCKED_DELAY: Duration = Duration::from_secs(3);
 /// delivers nothing.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After a longer outage, the standby must pass the initial checks again, because its leases may have expired. Equal to the default
-/// `lease_hold`.
+/// After an outage of the standby that is longer than this, the standby must pass the initial checks again, because its leases may
+/// have expired. Equal to the default of the setting `lease_hold`, the extra TTL that each lease has on the standby.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 const SWEEP_BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -158,7 +164,8 @@ struct BatchResult {
     refused: usize,
     /// The highest revision in any response header.
     highest: Revision,
-    /// The lowest revision whose request failed, and its error.
+    /// The first transaction that failed: its own revision (the highest that it carries, because the others are alternatives), and
+    /// its error. Of several failed transactions, this is the one whose own revision is lowest.
     failure: Option<(Revision, CallError)>,
 }
 
@@ -204,7 +211,8 @@ impl Queue {
         }
     }
 
-    /// Plans the queued revisions again, starting from the state `guard`. Revisions that have been shrunk keep their plan.
+    /// Plans the queued revisions again, starting from the state `guard`. Revisions that have been *shrunk* (rewritten as a smaller
+    /// transaction with the same effect, see `shrink.rs`) keep their plan.
     fn replan(&mut self, guard: Guard) {
         (self.guard, self.bytes) = (guard, 0);
         for planned in &mut self.revisions {
@@ -251,8 +259,9 @@ pub(super) struct Replay<'a> {
     revision: Revision,
     guard: Guard,
     queue: Queue,
+    /// The most transactions in the next pipelined batch. It decreases when the standby refuses most of a batch.
     width: usize,
-    /// Whether to send the next revision by itself, to find out whether it has caused a rejection.
+    /// Whether to send the next revision by itself and without alternatives, to find out whether it has caused a rejection.
     isolate_next: bool,
     next_proposal: Instant,
     proposal_backoff: Backoff,
@@ -311,6 +320,7 @@ impl<'a> Replay<'a> {
             }
             if has_leases {
                 lease_backoff.reset();
+                // Keep the lease keeper from revoking a lease to which this batch attaches a key.
                 let _writing = self.context.leases.replay_lock.write().await;
                 self.send_next().await?;
             } else {
@@ -363,6 +373,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// If a sweep is due, revokes some of the standby's leases that have ended at the home. It runs between batches, because no
+    /// write may be in flight.
     async fn sweep_leases(&mut self) {
         if Instant::now() < self.next_sweep {
             return;
@@ -446,8 +458,8 @@ impl<'a> Replay<'a> {
         let standby = &self.target.member;
         let lease = ended_lease(&front.commit, standby).await?;
         let has_advanced = || async { Ok(standby.read_index().await?.revision > self.revision) };
-        // If an earlier attempt or another mirror has already revoked the lease, the guard would still match. So check the
-        // standby's revision instead.
+        // An earlier attempt or another mirror may already have revoked the lease. A revocation does not write the guard, so the
+        // guard would still match. Check the standby's revision instead.
         if has_advanced().await? {
             return Ok(true);
         }
@@ -513,7 +525,8 @@ impl<'a> Replay<'a> {
         Ok(Some(result))
     }
 
-    /// Sends transactions to the client port and waits for all responses.
+    /// Sends transactions to the client port and waits for all responses. Each entry of `batch` is one transaction: a revision
+    /// together with its alternatives.
     async fn send(
         &self,
         batch: &[Vec<&PlannedRevision>],
@@ -611,7 +624,9 @@ impl<'a> Replay<'a> {
             self.confirm(actual);
             Ok(())
         } else if state.is_mirrored() && state.guard.offset > predicted.offset {
-            // A mirror has revoked a lease or restarted the guard, instead of sending the planned transaction.
+            // Mirrors wrote every revision, but the guard's version trails the standby's revision by more than predicted (`offset`
+            // is that difference). So instead of sending the planned transaction, a mirror has revoked a lease, which does not
+            // write the guard, or has deleted and recreated the guard, which resets its version. Continue from the actual guard.
             self.confirm(actual);
             self.guard = state.guard.clone();
             self.queue.replan(state.guard);
@@ -679,7 +694,7 @@ impl<'a> Replay<'a> {
             }
             Failure::Denied => return Err(Stop::standby(error)),
             Failure::NoSpace => NO_SPACE_MESSAGE.to_owned(),
-            // The failures below may have been caused by an alternative in the transaction, so
+            // A transaction also carries earlier revisions as alternatives, and any of them may have caused the failures below. So
             // first retry the revision on its own.
             _ if !(was_isolated && is_next) => {
                 self.isolate_next = is_next;

@@ -42,7 +42,8 @@ struct Surroundings<'a> {
     keeps: HashMap<&'a [u8], (bool, bool)>,
 }
 
-/// Returns operations that create the same records as `commit` in the same order, without writing the guard.
+/// Returns operations that create the same records as `commit` in the same order, without writing the guard (the key that orders
+/// mirrored transactions).
 pub(super) async fn shrink(commit: &Commit, standby: &Cluster) -> Result<Vec<WriteOp>, CallError> {
     let mut state = Surroundings::read(commit, standby).await?;
     let records = commit.records.iter().filter(|record| record.key() != GUARD);

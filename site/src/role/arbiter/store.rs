@@ -199,7 +199,7 @@ pub struct Bucket {
     /// The name of the record's object. The other names start with it.
     object: String,
     /// The client, or the reason why the environment provides none. Every request then fails, but the hub must still run, because
-    /// the other sites' promises can renew the home's lease.
+    /// the other sites' promises not to take over can renew the home's lease.
     store: Result<Arc<dyn ConditionalStore>, String>,
     last_write: Arc<Mutex<Option<WriteOutcome>>>,
 }

@@ -1,4 +1,4 @@
-//! Keeps a client's lease keepalive stream open across moves of the home.
+//! Keeps a client's keepalive stream for etcd leases open across moves of the home.
 //!
 //! The gate proxies the stream, either to this hub's own cluster or to the hub that serves, and remembers the renewals that have no
 //! response yet. When the home moves, the proxy opens a stream to the new home and sends those renewals again, in order. That is

@@ -219,7 +219,8 @@ impl Layer for SendDeadline {
     }
 }
 
-/// Extends the TTL in a lease grant, so that the hub and not etcd expires the lease. Restores the original TTLs in responses.
+/// Extends the TTL in the grant of an etcd lease, so that the hub and not etcd expires the lease. Restores the original TTLs in
+/// responses.
 pub(super) struct LeaseTtls;
 
 impl Layer for LeaseTtls {

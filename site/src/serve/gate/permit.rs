@@ -3,8 +3,8 @@
 //! The gate issues a permit when it admits a call. The authority can end while etcd works on that call, in two ways:
 //!
 //! - The hub stops serving the epoch. That *revokes* the permit for good.
-//! - The hub's election or the home's lease runs out, or etcd's history must be checked again. A later renewal can still confirm
-//!   the response, so the response waits.
+//! - The hub's election or the home's lease (its time-limited right to serve) runs out, or etcd's history must be checked again. A
+//!   later renewal can still confirm the response, so the response waits.
 
 use std::sync::Arc;
 

@@ -153,8 +153,8 @@ impl Gate {
             .held_bytes
             .try_acquire_many(bytes.min(HELD_BYTES_MAX / 2) as u32);
         let released = async {
-            // Confirm the authority first. That includes the history check, so the standbys' positions then refer to the history
-            // that produced the response.
+            // Confirm the authority first. That includes the history check (that etcd has lost no revisions), so the standbys'
+            // positions then refer to the history that produced the response.
             permit.confirm(checks, responded).await;
             self.standbys.wait(condition).await;
         };
@@ -272,7 +272,7 @@ impl Gate {
 }
 
 /// Passes each item of a stream through `release`, whose third argument is true for the first item. The stream ends with an error
-/// when the permit is revoked.
+/// when the permit is revoked, that is, when the hub stops serving the epoch.
 pub(super) fn release_each<T, E, F>(
     permit: Permit,
     items: BoxStream<'static, Result<T, E>>,

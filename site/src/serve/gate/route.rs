@@ -1,7 +1,8 @@
 //! Decides whether a call at the hub's gate goes to this hub's own cluster, is forwarded to the hub that serves, or waits.
 //!
 //! The hub's authority determines the route. A call waits, without being sent, while the hub is closed, writes are paused, the home
-//! has no lease, or a required standby is disconnected. Because it was not sent, it can still go to a new home.
+//! has no lease (its time-limited right to serve), or a required standby is disconnected. Because it was not sent, it can still go
+//! to a new home.
 //!
 //! [`Gate::route`] is the gate's only retry loop. It repeats a call that was certainly not sent. It also repeats a read or a lock
 //! request that was interrupted because this hub stopped serving. An interrupted write is never repeated, and fails with an unknown
@@ -65,7 +66,7 @@ impl AdmissionRequest<'_> {
 
 /// Where an admitted call goes.
 pub(super) enum Route<'g> {
-    /// To this hub's own cluster. For a write, the guard counts the call as in flight.
+    /// To this hub's own cluster. For a write, the drop guard counts the call as in flight.
     Local(Permit, Option<WriteInFlight<'g>>),
     Forward,
 }

@@ -159,6 +159,8 @@ async fn compacted_range_reports_the_compaction_revision() {
     assert!(matches!(error, WatchError::Compacted { compacted } if compacted.get() == 6));
 }
 
+/// Keepalive streams share the hub's connection to etcd with the calls of all nodes. So the hub reads etcd's responses even if the
+/// node does not, and cancels the call when the unread responses exceed the node's quota. The fixture's etcd floods this stream.
 #[tokio::test]
 async fn an_unread_stream_on_a_shared_connection_is_read_and_then_cancelled() {
     let fixture = Fixture::new().await;
@@ -182,6 +184,7 @@ async fn a_write_cannot_be_held_open_as_a_stream() {
     }
 }
 
+/// The limits of 48 and 128 are `DOWNLOADS_MAX` and `HISTORY_WATCHES_MAX` in the link crate's `quota.rs`.
 #[tokio::test]
 async fn a_peer_gets_a_limited_number_of_connections_to_etcd() {
     let fixture = Fixture::new().await;
