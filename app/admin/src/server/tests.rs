@@ -286,7 +286,7 @@ fn mirror_routes_exist_only_with_a_mirror() {
 #[test]
 fn move_routes_exist_only_on_a_site() {
     let admin = start(Arc::default());
-    check(&admin, "GET /move.json", 404, "use a hub\n");
+    check(&admin, "GET /move.json", 404, "use a machine of a site\n");
     check(&admin, "POST /move?to=ap", 405, "");
     admin.stop();
     let (admin, _output) = start_mirror();
