@@ -51,7 +51,7 @@ pub(crate) const CERTIFICATE: &str = "node.crt";
 /// The address that the operator has last given this machine. The node asks the hubs to put this address into the record.
 const ADDRESS: &str = "address.json";
 
-/// See [`Missed`].
+/// The file with the removals and revocations that this machine enforces although its record lacks them. See [`Missed`].
 const MISSED: &str = "missed.json";
 
 /// The chain of a hub's intermediate CA. The file is empty on the hub that has the root key.

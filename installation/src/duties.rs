@@ -571,7 +571,7 @@ impl Driver {
         self.members.sync_probe.speed()
     }
 
-    /// See [`DiskSpeed::is_slow`].
+    /// Whether the disk delays etcd's writes noticeably. See [`DiskSpeed::is_slow`].
     pub fn has_slow_disk(&self) -> bool {
         self.disk_speed().is_some_and(|speed| speed.is_slow)
     }

@@ -100,7 +100,7 @@ impl Driver {
 /// A machine of the kept site that no longer runs a hub.
 struct EndedMachine {
     driver: Arc<Driver>,
-    /// See [`Reply::plain_etcd`].
+    /// The shell command that starts the machine's member as plain etcd. It is sent as [`Reply::plain_etcd`].
     plain_etcd: Option<String>,
     exit: Notify,
 }

@@ -203,7 +203,8 @@ pub enum HubRequest {
     },
     /// Reports the caller's first start.
     Start,
-    /// Asks for the record, and for the settings that the caller may have. The hub delays its reply while the caller has both.
+    /// Asks for the record, and for the settings that the caller may have. This is a long poll: the hub delays its reply while the
+    /// caller's copies of both are current.
     Sync(SyncRequest),
     /// Asks for a new certificate.
     Renew,
@@ -272,7 +273,9 @@ impl HubRequest {
 pub enum EndStep {
     /// Removes all machines outside the caller's site, which must be the home. That site goes on serving.
     RemoveOthers,
-    /// Makes the site's machines restart without their hubs and gateways. A machine refuses this step until it has restarted.
+    /// Makes the site's machines restart without their hubs and gateways.
+    ///
+    /// The request triggers the restart, and fails as unavailable until the machine has restarted. The caller repeats it until then.
     StopServing,
     /// Stops the node of such a machine for good.
     Exit,
@@ -331,7 +334,7 @@ pub struct Reply {
     pub recovery: Option<LastRecovery>,
     /// The settings that the caller may have, if it has asked for them or joins.
     pub settings: Option<SharedSettings>,
-    /// The answer to [`SettingsRequest::Edit`].
+    /// The answer to [`SettingsRequest::Edit`] or [`SettingsRequest::Show`].
     pub summary: Option<Summary>,
     /// The answer to [`SettingsRequest::Turn`].
     pub(crate) turn: Option<Result<(), TurnRefusal>>,
@@ -445,7 +448,7 @@ pub(crate) trait Network: Send + Sync {
     /// Whether the host at `address` refuses a connection, which shows that it is up and that no node runs there.
     async fn refuses(&self, address: &str) -> bool;
 
-    /// See [`call_any`].
+    /// Tries `hubs` in turn until one of them accepts or rejects the request, like the function [`call_any`].
     async fn call_any(
         &self,
         caller: Caller<'_>,

@@ -57,8 +57,8 @@ const INVITATIONS_MAX: usize = 100;
 const GENERATIONS_MAX: usize = 32;
 const CLIENT_CAS_MAX: usize = 200;
 
-/// The number of entries that machines with a reusable token (other than sites) must leave free, so that a site's machine
-/// can always be replaced.
+/// The number of entries that gateways and witnesses with a reusable token must leave free, so that a site's machine can always be
+/// replaced.
 const MACHINES_RESERVED: usize = 100;
 
 /// The limit on the gateways of one reusable token, so that the thief of one token leaves room for the gateways of other tokens.
@@ -68,8 +68,10 @@ const GATEWAYS_PER_TOKEN_MAX: usize = 400;
 /// thief has added.
 const WITNESSES_PER_TOKEN_MAX: usize = 3;
 
-/// The limit on all witnesses that one reusable token ever admits. The arbiter refuses a former witness only while the
-/// record still lists that witness as removed.
+/// The limit on all witnesses (machines that run only a member of the arbiter) that one reusable token ever admits.
+///
+/// The arbiter refuses a former witness only while the record lists it as removed, and that list is bounded. Without this limit,
+/// repeated joins could push a removed witness out of the list.
 const WITNESS_JOINS_MAX: usize = 50;
 
 /// The largest size of one machine's entry, with its names, its addresses, its key and its grant.
@@ -145,7 +147,8 @@ pub struct MachineState {
     /// only in case it turns out to be stolen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dropped: bool,
-    /// Whether `meridian remove` has ended the access that a machine keeps when it only leaves, such as its passwords and CA keys.
+    /// Whether `meridian remove` has invalidated the machine's credentials, such as its passwords and CA keys. `meridian leave` does not
+    /// invalidate them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_locked_out: bool,
     /// Whether the machine was removed as stolen.
@@ -168,8 +171,8 @@ pub struct Address {
     pub(crate) host: Host,
     pub(crate) listen: IpAddr,
     pub(crate) site_address: Option<HostPort>,
-    /// Replaces the hosts that the machine's token has granted. A hub signs its own certificate, so this gives the hub no
-    /// new right.
+    /// Replaces the hosts that the machine's token has granted. A hub could put any host into its certificate anyway, because it signs
+    /// that certificate itself. So choosing these hosts gives a hub no new right.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -225,7 +228,8 @@ impl Machine {
         shared.is_some_and(|own| canonical_host(own.host()) == canonical_host(host))
     }
 
-    /// The name of the machine's etcd members, without their generation.
+    /// The name of the machine's etcd members, without the cluster's *generation* (a number that changes whenever the cluster is
+    /// replaced by a new cluster).
     pub(crate) fn member_name(&self) -> String {
         format!("{}@{}", self.name, self.region)
     }
@@ -239,6 +243,7 @@ impl Machine {
     }
 
     pub(crate) fn peer_address(&self, kind: Kind) -> HostPort {
+        // In the arbiter's peer URLs, a placeholder IP address replaces a DNS name, which may resolve only in its own region.
         let (placeholder, offset) = match kind {
             Kind::Site => (None, 3),
             Kind::Arbiter => (placeholder(&self.host), Service::ArbiterPeer.offset()),
@@ -358,7 +363,7 @@ pub struct ClientCa {
     pub hub: Option<PublicKey>,
     /// The CA's certificates.
     pub pem: String,
-    /// Whether only the CA's listed certificates are valid, because its hub was removed.
+    /// Whether the CA's hub was removed. Of this CA's certificates, only those in [`Record::clients`] are then valid.
     #[serde(default)]
     pub is_closed: bool,
 }
@@ -406,7 +411,8 @@ pub struct Record {
     pub version: i64,
     /// The [`Self::FORMAT`] that a machine needs in order to join.
     pub format: u32,
-    /// The result of [`endorse`](crate::setup::Issuer::endorse), which ends the certificate chain of every machine.
+    /// The certificate that the operator's own CA has issued for the installation's root, and any intermediate CAs, as PEM. Every
+    /// machine appends it to its certificate chain. Empty without such a CA. [`endorse`](crate::setup::Issuer::endorse) creates it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub endorsement: String,
     /// The region that was the home first.
@@ -435,14 +441,15 @@ pub struct Record {
     pub restore: Option<Restore>,
     /// Whether the cluster of the machines with a seat has formed, and is the arbiter.
     ///
-    /// Losing members does not reset this field. A home without an arbiter does not renew the home's lease, so a standby could
-    /// replace it.
+    /// Losing members must not reset this field. The home would then stop renewing its lease, while a standby could still take over when
+    /// that lease expires.
     pub uses_arbiter_cluster: bool,
     /// The bucket that is the arbiter instead of a cluster. Machines then have seats only while their cluster is forming to
     /// replace the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<ArbiterBucket>,
-    /// The bucket that was the arbiter before a recovery, until the home has closed it.
+    /// The bucket that was the arbiter before a recovery. It stays here until the home has *closed* that arbiter, after which the
+    /// arbiter never grants the home's lease again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_bucket: Option<ArbiterBucket>,
     /// The last `meridian recover`.
@@ -461,11 +468,12 @@ pub struct Record {
     /// The last versions that have called for new secrets.
     #[serde(default)]
     pub rotations: Rotations,
-    /// Whether a rotation of the root has begun without an operator's command, so that the operator has not been shown what
-    /// to copy.
+    /// Whether a rotation of the root has begun without an operator's command. The operator has then not been shown the new root, which
+    /// clients need, nor the archive's new key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rotation_unannounced: bool,
-    /// For each site whose cluster was replaced: its last generations, each with the newest epoch before that generation began.
+    /// The last generations of each site whose cluster was replaced, by region. A generation is the record's version at the replacement,
+    /// and maps to the newest epoch before that replacement.
     #[serde(default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
     /// The generation of the arbiter's cluster, which every recovery replaces.
@@ -480,10 +488,11 @@ pub struct Record {
     /// The last version that has revoked something or replaced a root.
     #[serde(default)]
     pub access_version: i64,
-    /// See [`Self::restart_version`].
+    /// The version of the record after which the sites' etcd members must have started. A revocation needs a restart, because a running
+    /// etcd keeps its connections and its root. See [`Self::restart_version`].
     #[serde(default)]
     pub site_restart: i64,
-    /// Like `site_restart`, for the members of the arbiter.
+    /// The version of the record after which the arbiter's members must have started.
     #[serde(default)]
     pub arbiter_restart: i64,
     /// Whether `meridian leave --all` has ended the installation. Its remaining machines then run only their etcd members.
@@ -798,6 +807,7 @@ impl Record {
             let mut siblings = self.machines.iter().filter(is_sibling);
             new.site_address = siblings.find_map(|old| old.site_address.clone());
         }
+        // The caller has set this flag from the request's source address alone. From here on, it holds the final decision.
         new.state.is_address_unproven = !self.may_certify_address(&new);
         // A gateway needs no certificate for its own address if its clients can use the token's hosts, such as a load balancer.
         let can_do_without = new.role == Role::Gateway && !new.grant.hosts.is_empty();
@@ -937,8 +947,9 @@ impl Record {
         let is_local = is_localhost(host) || host.ip().is_some_and(|ip| ip.is_loopback());
         // Every request through a load balancer may seem to come from there.
         let is_behind_balancer = hub.site_address.is_some();
-        // Under the operator's CA, a source address proves no DNS name. A proxy that the record does not list can also
-        // have the names of other services, whose clients trust that CA.
+        // With the operator's own CA, a source address does not prove a DNS name. The request may have come through a proxy that the
+        // record does not list, and the names of other services may resolve to that proxy too. Their clients trust the same CA, so the
+        // sender could use the certificate to impersonate those services.
         let may_be_shared = host.ip().is_none() && !self.endorsement.is_empty();
         is_local || !is_behind_balancer && !may_be_shared
     }
@@ -1142,7 +1153,7 @@ pub(crate) mod tests {
             let key = record.machines[1].key.clone();
             record.leave(&key, Some("us"))?;
         }
-        // A thief may have chosen the gateway's name.
+        // Removing the gateway as stolen must leave the former hubs of that name alone, because a thief can choose any name.
         remove(&mut record, "us/b", true)?;
         join(&mut record, "us", "b", Role::Site);
         for (is_stolen, closed) in [

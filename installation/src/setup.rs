@@ -59,11 +59,12 @@ pub struct Setup {
 pub struct MachineOptions {
     /// The machine's name. The default is the host name.
     pub name: Option<String>,
-    /// See [`Machine::host`]. The default is the address of the default route.
+    /// The DNS name or IP address at which the machine's own region reaches it ([`Machine::host`]). The default is the address of the
+    /// default route.
     pub address: Option<Host>,
-    /// See [`Machine::site_address`].
+    /// The address at which other regions reach the machine, if they do not use `address`. See [`Machine::site_address`].
     pub site_address: Option<HostPort>,
-    /// See [`Machine::port`].
+    /// The first of the machine's six ports. See [`Machine::port`].
     pub port: u16,
     /// The port for etcd clients.
     pub client_port: u16,

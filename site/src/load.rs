@@ -1,8 +1,8 @@
 //! Keeps the calls of clients from overloading the site's etcd.
 //!
 //! The home's hub regularly sends etcd a *probe*, a write that creates no revision, and renews the home's lease only while probes
-//! commit in time. An overloaded etcd would therefore look dead, and cause a failover. So the gate gets a turn from [`ClusterLoad`]
-//! for each call of a client, and calls are held back while a probe is slow.
+//! commit in time. An overloaded etcd would therefore look dead, and cause a failover. So the *gate*, which every call of a client
+//! passes at the hub, waits for a turn from [`ClusterLoad`] before it sends the call to etcd. Calls are held back while a probe is slow.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -41,6 +41,9 @@ impl ClusterLoad {
     }
 
     /// Waits until `call` may be sent to etcd. The call keeps its turn until the result is dropped.
+    ///
+    /// `is_restricted` returns whether the call has the token of a user who may lack the role `root`. Puts with a lease cost etcd more
+    /// for such a user.
     pub(crate) async fn admit(
         &self,
         call: &Call,
@@ -53,8 +56,9 @@ impl ClusterLoad {
 
     /// Holds back calls while a probe is slow. The caller polls this future for as long as it waits for the probe.
     ///
-    /// Calls `is_busy` repeatedly while a large call that etcd is already executing explains the delay. No new large call starts
-    /// meanwhile, so clients cannot keep a failed etcd from being replaced.
+    /// `is_busy` is a notification, which makes the caller count etcd as healthy although the probe is late. It is called repeatedly
+    /// while a large call that etcd is already executing explains the delay. No new large call starts meanwhile, so clients cannot make
+    /// a failed etcd look healthy for ever and so prevent a failover.
     pub(crate) async fn shed_until_dropped(&self, is_busy: impl Fn()) -> Infallible {
         sleep(self.shed_after).await;
         let _shedding = self.load.shed();

@@ -5,7 +5,8 @@
 //! - A *failover* makes a standby the home without the old home. `takeover` checks that the standby is a usable copy. An operator
 //!   must state the `accepted_loss`, unless the failover is `automatic`. Operators can `pause` automatic failover.
 //! - A `recovery` starts a new epoch when neither is possible, if necessary from a restored backup (`adopt`).
-//! - Afterwards, `lost` lists the revisions that only the former home has, and `comparison` tells a repair what to do.
+//! - Afterwards, `lost` lists the revisions that only the former home has. `comparison` compares a site's data with the home's, so
+//!   that the installation can decide whether to rebuild the site's etcd, and whether to save those revisions first.
 //!
 //! The state machine that orders the steps is `role::machine`.
 

@@ -1,8 +1,7 @@
 //! The virtual UDP socket under a QUIC endpoint, which lets a link run over UDP or TCP and change between them.
 //!
-//! Each link has a *carrier*: a UDP flow with its own source port, or a TCP connection in which each packet follows its
-//! length. quinn expects one UDP socket, so this module gives each carrier an *alias*, a multicast address that exists only
-//! here:
+//! Each link has a *carrier*: a UDP flow with its own source port, or a TCP connection with length-prefixed packets. quinn expects one
+//! UDP socket, so this module gives each carrier an *alias*, a multicast address that exists only here:
 //!
 //! - A packet that quinn sends to an alias goes out through that alias's carrier.
 //! - A packet that arrives on a carrier appears to quinn to come from the alias.
@@ -42,8 +41,8 @@ const PACKET_BYTES_MAX: usize = 1472;
 /// The length of each queue between QUIC and TCP. An outgoing entry has up to ten packets.
 const QUEUED_MAX: usize = 256;
 
-/// A packet that has waited this long for TCP is dropped. QUIC needs such losses to detect congestion. Without them, it
-/// would let a snapshot queue up in front of the heartbeats.
+/// A packet that has waited this long for TCP is dropped, unless it is in the last entry of the queue and so delays no other packet.
+/// QUIC needs such losses to detect congestion. Without them, it would let a snapshot queue up in front of the heartbeats.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 const BUFFER_BYTES: usize = 32 << 10;
@@ -51,7 +50,8 @@ const BUFFER_BYTES: usize = 32 << 10;
 /// An alias ends after so many seconds without an outgoing packet. That is longer than a link's idle timeout.
 const IDLE_SECONDS_MAX: u8 = 12;
 
-/// A released alias lasts for at least one whole second, for the packet that closes its link.
+/// The seconds that a released alias has left at most, so that the packet that closes its link can still be sent. The countdown ticks
+/// once a second, so 2 means 1 to 2 s. A release never extends an alias that would expire sooner.
 const RELEASED_SECONDS: u8 = 2;
 
 /// How traffic reaches another machine. The better paths come first.
@@ -63,7 +63,7 @@ pub enum Path {
     Tcp,
     /// TCP, through another machine of the site, to which the site's load balancer has given the connection.
     Sibling,
-    /// TCP, through this machine or site.
+    /// TCP, through the named machine or site.
     Detour(String),
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct Carrier {
 enum Output {
     Udp(Arc<dyn AsyncUdpSocket>),
     Tcp {
-        /// The queue of outgoing packets, with the time at which they were queued. Each packet follows its length in two bytes.
+        /// The queue of outgoing packets, with the time at which they were queued. Each packet has a length prefix of two bytes.
         queue: mpsc::Sender<(Instant, Vec<u8>)>,
         /// Closes the connection even if a write to it is stuck.
         _close: DropGuard,

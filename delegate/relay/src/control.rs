@@ -28,7 +28,7 @@ pub(crate) struct ControlStream<'a> {
     local: &'a LocalNode,
     pub(crate) link: &'a Link,
     pub(crate) send: SendStream,
-    /// See [`Heartbeat::lacks_lease`].
+    /// Whether the home's hub lacks the home's lease, so that another site may have taken over. See [`Heartbeat::lacks_lease`].
     pub(crate) lacks_lease: bool,
     recv: RecvStream,
     topology: watch::Receiver<Option<Topology>>,

@@ -37,7 +37,7 @@ pub(crate) trait LogOrigin: Send + Sync + 'static {
     /// Called when a reader needs revision `from` and the window has no position yet.
     fn start_at(&self, from: Revision, epoch: Option<Epoch>) -> Result<(), LogError>;
 
-    /// See [`Log::nearby_history`].
+    /// Copies past changes from the replica of another node in this region. See [`Log::nearby_history`].
     async fn nearby_history(
         &self,
         _range: &KeyRange,

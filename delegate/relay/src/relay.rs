@@ -102,7 +102,8 @@ struct State {
     released: Option<Revision>,
     /// The regions whose hubs get unreleased revisions. `None` at a delegate, which relays everything.
     unreleased_to: Option<Vec<String>>,
-    /// See [`Relay::visible`]. A hub sends its history id to its subscribers, so they have the same id.
+    /// The id of the log's history, and the last revision of it that clients may see ([`Relay::visible`]). A hub sends its history id to
+    /// its subscribers, so they have the same id.
     visible: Option<(u64, Arc<Watermark>)>,
 }
 

@@ -92,7 +92,7 @@ impl ReplicaSlot {
         self.replica()
     }
 
-    /// See [`ReplicaSource::provenance`].
+    /// Returns the replica's information about the home, such as staleness and authentication. See [`ReplicaSource::provenance`].
     pub(crate) fn provenance(&self) -> Option<Provenance> {
         self.source.get()?.provenance()
     }
@@ -104,7 +104,7 @@ impl ReplicaSlot {
             .is_some_and(|replica| epoch <= Some(at.epoch) && replica.revision() <= at.revision)
     }
 
-    /// See [`ReplicaSource::discard`].
+    /// Discards the replica because its history differs from the home's. See [`ReplicaSource::discard`].
     pub(crate) fn discard(&self) {
         if let Some(source) = self.source.get() {
             source.discard();

@@ -91,14 +91,15 @@ pub(crate) struct LogServer {
     pub(crate) bypassing: Mutex<Vec<NodeName>>,
     /// etcd's own history. Only a hub has it.
     home: Option<Arc<dyn Log>>,
-    /// At a hub, the log since the start of a download of its database.
+    /// At a hub, the log that is saved while a standby downloads the database. The standby catches up from it after the download.
     pub(crate) saved_log: Arc<Mutex<Weak<SavedLog>>>,
     /// A revision that `home` has reported as compacted after the subscriber was already accepted. The next request for
     /// that revision is rejected at once.
     compacted: Mutex<Option<(Generation, Revision)>>,
     snapshots: Semaphore,
-    /// The relay and replica of the hub in this process, if this server belongs to that hub's uplink. The replica follows
-    /// the hub's relay while the site is the home.
+    /// The relay and replica of the hub in this process. Set only if this server belongs to that hub's *uplink*, the node through which
+    /// the process follows the home while its own hub does not lead. While the site is the home, the replica follows the hub's relay
+    /// instead of the uplink's.
     pub(crate) own_hub: Option<(Arc<Relay>, Arc<ReplicaSlot>)>,
 }
 

@@ -31,16 +31,23 @@ pub trait SiteService: Send + Sync + 'static {
     /// Handles the position that another site has reported to this hub.
     fn observe_position(&self, region: &str, position: StandbyPosition);
 
-    /// At the home, returns the position up to which the standby in `region` may show revisions to its clients as soon as
-    /// it has stored them.
+    /// Returns the position up to which the standby in `region` may release revisions by itself, which means showing them to its
+    /// region's clients as soon as it has stored them. Only the home returns a position.
     ///
-    /// `received` is the highest position that this standby has received from earlier subscriptions.
+    /// This saves a round trip. It is safe because the home waits only for this standby before it releases those revisions itself
+    /// (decision 0032).
+    ///
+    /// `received` is the highest position that the standby has received from earlier subscriptions. Those revisions could belong to a
+    /// history that the home has lost, so the result is `None` until the standby has reported at least that position.
     fn vouch(&self, region: &str, received: Position) -> Option<Position>;
 
     /// Responds to [`Hub::request_site`](crate::Hub::request_site). `None` declines the request.
     async fn respond(&self, region: &str, request: Bytes) -> Option<Bytes>;
 
-    /// Responds to [`Sibling::request`](crate::Sibling::request). `from` can be a hub of any region.
+    /// Responds to [`Sibling::request`](crate::Sibling::request).
+    ///
+    /// `from` is usually a hub of the same site, but hubs of other regions also forward operators' commands this way. So the
+    /// implementation must check the region of `from`.
     fn respond_to_sibling(
         self: Arc<Self>,
         from: &meridian_link::NodeName,

@@ -68,6 +68,7 @@ pub struct Hello {
     /// The `host:port` at which the sender can serve as delegate.
     #[prost(string, optional, tag = "3")]
     pub relay: Option<String>,
+    /// The position of the sender's relay. `None` if the relay has no position yet.
     #[prost(message, optional, tag = "4")]
     pub at: Option<LogPosition>,
     /// A random number that identifies the process.
@@ -80,13 +81,16 @@ pub struct Hello {
     /// The sender's current delegate. `None` after a restart.
     #[prost(message, optional, tag = "8")]
     pub current_delegate: Option<NodeName>,
-    /// The sender's newest topology record. Empty if it has none, or both ends have already sent it on this stream.
+    /// The sender's newest topology record. Empty if it has none.
+    ///
+    /// A hello can be repeated on one stream. The field is then also empty if both ends have already sent this record there.
     #[prost(bytes = "bytes", tag = "9")]
     pub topology: Bytes,
-    /// Whether the sender can send calls to another hub.
+    /// Whether the sender already has a link to a hub that takes its calls. A hub that turns the sender away uses this to track the
+    /// nodes that are left without any hub.
     #[prost(bool, tag = "10")]
     pub has_hub: bool,
-    /// See [`Heartbeat::is_stopping`].
+    /// Whether the sender is shutting down, and so must not become a delegate. See [`Heartbeat::is_stopping`].
     #[prost(bool, tag = "11")]
     pub is_stopping: bool,
 }
@@ -100,6 +104,7 @@ pub struct Welcome {
     pub name: Option<NodeName>,
     #[prost(fixed64, tag = "3")]
     pub cluster_id: u64,
+    /// The position of the sender's relay. `None` if the relay has no position yet.
     #[prost(message, optional, tag = "4")]
     pub head: Option<LogPosition>,
     #[prost(fixed64, tag = "5")]
@@ -165,11 +170,12 @@ pub struct StandbyPosition {
     /// Whether the site would refuse an automatic failover.
     #[prost(bool, tag = "4")]
     pub cannot_take_over: bool,
-    /// The [`GatedChunk::history`] of the site's open subscription, or zero. The site may still release revisions of
-    /// that history by itself.
+    /// The [`GatedChunk::history`] of the site's open subscription, or zero. As long as the subscription is open, the site may release
+    /// the revisions that the home of that history has vouched for, even if the home now has another history.
     #[prost(fixed64, tag = "5")]
     pub history: u64,
-    /// Whether so many of the site's hubs are stopping that the site is about to fail. The site confirms writes until then.
+    /// Whether so many of the site's hubs are stopping that the site is about to fail. Until it does fail, the site still confirms
+    /// synchronous writes.
     #[prost(bool, tag = "6")]
     pub is_stopping: bool,
     /// Whether slow disks delay the site's writes, or have recently made it give up the home.
@@ -222,7 +228,7 @@ impl From<WireAssignment> for Assignment {
     }
 }
 
-/// Reports that a member does not receive the log from its delegate.
+/// Reports that a node does not receive the log from its region's delegate.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Complaint {
     #[prost(uint64, tag = "1")]
@@ -234,7 +240,7 @@ pub struct Complaint {
 /// Reports that the hub does not lead. Sent instead of a [`Welcome`] or at any time after it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MoveNotice {
-    /// See [`Hello::topology`].
+    /// The hub's newest topology record, or empty. See [`Hello::topology`].
     #[prost(bytes = "bytes", tag = "1")]
     pub topology: Bytes,
     /// Whether the hub forwards calls to the leading hub.
@@ -269,7 +275,7 @@ pub struct GatewayList {
     pub gateways: Vec<GatewayAddress>,
 }
 
-/// Sent periodically by both ends of a link between neighbours.
+/// Sent periodically by both ends of a link between *neighbours*, which are nodes of the same region.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NeighbourState {
     /// The receiver replaces the name with the one in the sender's certificate.
@@ -281,7 +287,7 @@ pub struct NeighbourState {
     /// The position of the sender's replica, if it is loaded.
     #[prost(message, optional, tag = "3")]
     pub replica: Option<LogPosition>,
-    /// Whether the sender reaches a hub without a detour.
+    /// Whether the sender reaches a hub without a *detour* (a path through another node of the region, another site or a witness).
     #[prost(bool, tag = "4")]
     pub has_hub: bool,
     /// Whether the sender needs this link.
@@ -351,7 +357,7 @@ pub struct SubscribeRequest {
     pub have: Option<GroupProgress>,
     #[prost(uint64, tag = "5")]
     pub term: u64,
-    /// Set by a member that subscribes at the hub because its delegate has failed.
+    /// Set by a node that subscribes at the hub because its delegate has failed.
     #[prost(bool, tag = "6")]
     pub bypass: bool,
     /// The latest write in the subscriber's replica. A source that lacks this write has a different history,
@@ -582,6 +588,7 @@ impl From<Provenance> for WireProvenance {
         Self {
             cluster_id: known.cluster_id,
             raft_term: known.raft_term,
+            // Round up, so that the replica never seems fresher than it is.
             staleness_ms: known.staleness.map(|age| age.as_millis() as u64 + 1),
             auth_enabled: known.auth_enabled,
             accepted_user: known.accepted_user,
@@ -655,7 +662,8 @@ pub struct CallHead {
     /// Whether the response must wait for a standby.
     #[prost(bool, tag = "4")]
     pub needs_standby: bool,
-    /// See [`Call::is_ungated`](meridian_home::Call::is_ungated).
+    /// Asks the hub not to hold back the response until its revision is released. Only hubs may set this. See
+    /// [`Call::is_ungated`](meridian_home::Call::is_ungated).
     #[prost(bool, tag = "5")]
     pub is_ungated: bool,
     /// The fields of the call's [`Origin`](meridian_runtime::limits::Origin), except for the node.
@@ -665,19 +673,21 @@ pub struct CallHead {
     pub address: u32,
     #[prost(uint32, tag = "8")]
     pub connection: u32,
-    /// See [`meridian_home::certificate_user`].
+    /// The etcd user of a client that has only a certificate. See [`meridian_home::certificate_user`].
     #[prost(string, optional, tag = "15")]
     pub certificate_user: Option<String>,
     /// The fields of the call's [`Author`](meridian_runtime::audit::Author), or none.
     #[prost(string, repeated, tag = "16")]
     pub author: Vec<String>,
-    /// The [`GatedChunk::history`] of the sender's log, if it accepts [`Success::unreleased`].
+    /// Non-zero if the sender can hold back a response until its revision is released ([`Success::unreleased`]). The value is the
+    /// [`GatedChunk::history`] of the sender's log.
     #[prost(fixed64, tag = "17")]
     pub history: u64,
-    /// See [`Call::is_unreplicated`](meridian_home::Call::is_unreplicated).
+    /// Whether no standby has to store this write, even in synchronous mode. See
+    /// [`Call::is_unreplicated`](meridian_home::Call::is_unreplicated).
     #[prost(bool, tag = "18")]
     pub is_unreplicated: bool,
-    /// See [`Call::spares_reserved_keys`](meridian_home::Call::spares_reserved_keys).
+    /// Revokes a lease only if it has no reserved key. See [`Call::spares_reserved_keys`](meridian_home::Call::spares_reserved_keys).
     #[prost(bool, tag = "19")]
     pub spares_reserved_keys: bool,
 }

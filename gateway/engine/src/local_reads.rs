@@ -1,7 +1,7 @@
 //! Linearizable reads without a round trip to the home, for key prefixes that an operator has named (decision 0033).
 //!
-//! An ordinary linearizable read waits for a probe that is sent after the read began. For these prefixes, the writers
-//! wait instead:
+//! An ordinary linearizable read waits for a *probe* (a request for the home's current revision) that is sent after the read began. For
+//! these prefixes, the writers wait instead:
 //!
 //! 1. The hub at the home hides each change of such a prefix from all clients for a fixed time W.
 //! 2. While a prefix is being read, the gateway sends *floor probes* continuously. Each returns a *floor* for every
@@ -92,6 +92,7 @@ impl Engine {
             }
             answers.changed().await.ok()?;
         };
+        // Also wait for every revision that this gateway has acknowledged, so that no client sees an older state than before.
         let required = required.max(self.acknowledged());
         self.replica
             .wait_for(required, began + REQUEST_TIMEOUT)

@@ -104,8 +104,8 @@ impl Engine {
         }
     }
 
-    /// Returns why the gateway is not ready, if it is not. The replica must be complete and at most
-    /// `staleness_max` old. A gateway that forwards all reads is ready if the home responds.
+    /// Returns why the gateway is not ready, if it is not. The replica must be complete, and no older than `staleness_max` or the
+    /// failover timeout, whichever is longer. A gateway that forwards all reads is ready if the home responds.
     pub fn not_ready(&self, staleness_max: Duration) -> Option<String> {
         let is_usable = self.replica.is_usable();
         // All replicas become stale during a failover, and a load balancer must not remove all gateways because of that.

@@ -66,8 +66,8 @@ impl Directory {
         }
     }
 
-    /// Chooses the settings for a start of the node: the newest settings, if they pass `is_usable` and have not failed on
-    /// this machine.
+    /// Chooses the settings for a start of the node. It takes the newest settings unless they fail `is_usable`, or `Applied::start`
+    /// finds that they have already failed on this machine.
     pub(crate) async fn prepare_start(
         &self,
         is_usable: impl AsyncFn(&Values) -> bool,
@@ -94,6 +94,7 @@ impl Directory {
         }
         applied.start(wanted, settings.restart_digest_for(&me));
         self.store_applied(&applied)?;
+        // Store the unchanged record again, to rewrite the files that are derived from it.
         self.store(&self.stored_record()?)
     }
 
@@ -126,6 +127,8 @@ impl Directory {
             return Ok(());
         };
         let mut settings = self.settings()?;
+        // Accept only the secrets that this machine's record already calls for. Otherwise the thief of a hub could plant the secret that
+        // will follow its own removal.
         settings.merge(
             &fetched.without_secrets_after(self.stored_record()?.version),
             unix_ms(),
@@ -250,8 +253,8 @@ impl Directory {
             None
         };
         if let Some(stored) = &stored {
-            // Take the oldest key from the file, and not from the settings. `meridian init` may have been given a key to
-            // use instead.
+            // Drop the oldest key of the settings, and keep the keys of the file instead. If `meridian init` was given a key, the file
+            // has that key in place of the settings' oldest key.
             all.pop();
             let former: Vec<_> = stored
                 .split(FORMER_KEY)
@@ -304,7 +307,8 @@ impl Directory {
         let mut conf = Table::new();
         let mut files = BTreeMap::<String, Vec<u8>>::new();
         let mut add_file = |name: &str, contents: Vec<u8>| {
-            // The frontends must have the same login, which includes the path of its password.
+            // Give equal passwords of frontends the same file. The frontends share one engine and so must have the same login, and
+            // logins with different password files count as different.
             let same_password = files.iter().find(|(existing, existing_contents)| {
                 is_frontend_password(name)
                     && is_frontend_password(existing)

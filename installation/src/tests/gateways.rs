@@ -131,6 +131,7 @@ fn gateway_joins_after_a_crash_at_any_step_and_a_long_pause() -> Result<()> {
     simulate(Shape(&[1], false), 1, async |world| {
         invite(world, 1, "a/").await?;
         let mut gateways = Vec::new();
+        // The fuse crashes a machine after that many steps. Each round allows one more step, until a round leaves the fuse unused.
         while world.lock().fuse.take().is_none() {
             world.lock().fuse = Some(gateways.len());
             world.lock().is_fuse_fatal = true;

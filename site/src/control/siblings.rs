@@ -127,7 +127,7 @@ pub(crate) struct Siblings {
     pub(crate) departures: AtomicUsize,
     /// Asks this hub to resign once.
     pub(crate) must_resign: AtomicBool,
-    /// See [`Self::gone_hub`].
+    /// When an elected hub whose process has ended without resigning last reported that it was elected. See [`Self::gone_hub`].
     gone_hub: Mutex<Option<Instant>>,
     pub(crate) state: StateDir,
     /// Held while the state directory is written, and for as long as the driver runs.

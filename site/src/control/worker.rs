@@ -54,7 +54,8 @@ pub(crate) enum Job {
     /// Mirror from the home that this record names.
     Mirror(Option<Box<Topology>>),
     StopMirror,
-    /// See [`Command::Promote`](crate::role::machine::Command::Promote).
+    /// Removes the cluster's standby marker, and gives write access back to clients that use etcd directly. See
+    /// [`Command::Promote`](crate::role::machine::Command::Promote).
     Promote,
 }
 

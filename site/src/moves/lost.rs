@@ -140,6 +140,7 @@ impl LostTail {
         Some(Self {
             base: preserved_base(&path)?,
             home: home.clone(),
+            // Only a placeholder: the site's own cluster has been replaced, so all revisions come from the preserved file.
             cluster: home.clone(),
             preserved: Some(path),
             file: None,
@@ -233,7 +234,11 @@ impl LostTail {
     }
 }
 
-/// Distinguishes a cluster without lost writes from a standby that a client has written to.
+/// Returns why the cluster has no lost tail to list:
+///
+/// - `NotComparable`: the home has compacted the cluster's revision, so the two cannot be compared.
+/// - `Foreign`: a client has written to this standby directly, or the cluster is not a copy of the home.
+/// - `NotDiverged`: the cluster has no lost writes.
 fn no_lost_tail_error(cx: &Context, local: &LocalState) -> LostTailError {
     let state = cx.mirror_status().map(|mirror| mirror.state);
     if state == Some(meridian_standby::status::State::NeedsBootstrap) && cx.mismatch().is_none() {

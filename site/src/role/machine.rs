@@ -117,7 +117,7 @@ pub(crate) enum Event {
     /// The pause has timed out, or the drain failed.
     SwitchoverAborted,
     MirrorStopped,
-    /// See [`Command::Promote`].
+    /// The promotion that [`Command::Promote`] has started is complete.
     Promoted,
     Switchover {
         to: String,
@@ -220,9 +220,9 @@ enum Takeover {
     ByRecord,
     /// An operator has accepted the loss.
     Failover,
-    /// See [`Event::Claimed`].
+    /// A failover with the epoch that the arbiter has granted. See [`Event::Claimed`] for the fields.
     Claimed(Epoch, bool),
-    /// See [`Event::Adopt`].
+    /// A new epoch on a restored cluster. See [`Event::Adopt`] for the fields.
     Adopt(Revision, Option<Epoch>),
 }
 

@@ -25,11 +25,15 @@ pub(crate) struct StateCopy {
     verification: Option<String>,
 }
 
-/// A hub's state directory. While this hub is elected, its driver owns the files, and they must not be changed through this type.
+/// A hub's state directory.
+///
+/// While this hub is elected, the files must not be changed through this type. They then belong to the *driver* (`control::driver`), the
+/// task that decides the site's role.
 #[derive(Clone, Debug)]
 pub(crate) struct StateDir {
     path: PathBuf,
     trust: Trust,
+    /// Limits reads to one blocking thread, so that retries on a hung disk do not occupy more threads.
     reads: state::DiskSlot,
     /// Separate from `reads`, so that a hung read does not stop the reports to the other hubs.
     polls: state::DiskSlot,
@@ -83,8 +87,11 @@ impl StateDir {
             file.save_record(record).await?;
         }
         file.update(move |own| {
+            // The copy's promoted epoch counts only up to the epoch that this hub has accepted from an authentic record.
             own.promoted_epoch = own.promoted_epoch.max(site.promoted_epoch.min(own.epoch));
             own.mismatch = site.mismatch;
+            // A damaged file may have lost a later epoch. It counts as repaired only if the elected hub's file is undamaged, and this
+            // file has reached that file's epoch.
             own.was_damaged &= site.was_damaged || own.epoch < site.epoch;
         })
         .await?;

@@ -797,7 +797,7 @@ impl Standbys {
         result
     }
 
-    /// See [`Holds::change_users`]. Returns when the change may be acknowledged, if that is not at once.
+    /// Records a change of users with [`Holds::change_users`]. Returns when the change may be acknowledged, if that is not at once.
     pub(crate) fn change_users(&self, policy_version: u64) -> Option<Instant> {
         let holds = &mut self.state.lock().holds;
         Some(holds.as_mut()?.change_users(policy_version))

@@ -60,14 +60,14 @@ async fn read_on_request(cx: &Context) {
             }
             backoff.pause().await;
         };
-        // The cluster was restored to an earlier revision, so the audit of direct writes starts again.
+        // The cluster was restored to an earlier revision. So restart the audit that looks for writes which have bypassed the hub.
         if local.revision < audited {
             cx.parts.audit.restart(local.revision);
         }
         let cluster = &cx.local.cluster;
         let trust = &cx.parts.config.trust;
-        // A client may have deleted the hand-over of a switchover. Find it in etcd's history, so that this site does not lead
-        // again.
+        // A client may have deleted the topology record which says that this site has handed the home over in a switchover. Find that
+        // record in etcd's history, so that this site does not lead again.
         if local.record.is_none()
             && let Some(saved) = cx.state.get().record
             && saved.leads(&cx.parts.config.region)
@@ -83,8 +83,10 @@ async fn read_on_request(cx: &Context) {
 /// Sends peers' topology records to the driver. Also sends [`Event::PeersQueried`] once all other sites have responded or
 /// `peer_wait` has passed.
 ///
-/// A record alone does not count as a response, because this region's own gateways may send an outdated record. After damage to the
-/// state file, `peer_wait` applies only if the arbiter prevents a second home, or if another site has responded as the home.
+/// Receiving a record does not count as a site's response, because this region's own gateways may send an outdated record.
+///
+/// If the state file was damaged, it may have lost a later epoch. The function then waits for all sites without a timeout, unless an
+/// arbiter prevents a second home, or another site has responded as the home.
 async fn forward_peer_records(cx: &Context, peer_wait: Duration) {
     let mut records = cx.parts.host.topologies();
     let mut responded = cx.parts.node.confirmed_regions();
@@ -143,6 +145,8 @@ fn restore_state_file(cx: &Context, newest: Topology) {
 async fn poll_health(cx: &Context) {
     loop {
         refresh(cx).await;
+        // The cluster has diverged from the home, or is not a copy of it. An earlier verification that found no differences is then
+        // outdated.
         if cx.divergence().is_some() || cx.mismatch().is_some() {
             cx.verification.tracker.discard_verification();
         }

@@ -19,12 +19,14 @@ use tonic::Code;
 /// The name of etcd's administrator, and of its role.
 const ROOT: &str = "root";
 
-/// Returns the key prefixes of the protocols that any gateway of the installation serves.
+/// Returns the key prefixes under which the frontends (Consul, ZooKeeper and Nacos) store their data, for each protocol that any gateway
+/// of the installation serves.
 pub type FrontendPrefixes = Box<dyn Fn() -> BTreeSet<String> + Send + Sync>;
 
 pub(crate) struct OwnUsers {
     cluster: Cluster,
-    /// The login of the hubs, and possibly the built-in login of the frontends. Empty outside an installation.
+    /// The login of the hubs, and possibly the built-in login with which the frontends access their key prefixes. Empty outside an
+    /// installation.
     pub(crate) logins: Mutex<Vec<Credentials>>,
     pub(crate) frontend_prefixes: OnceLock<FrontendPrefixes>,
     changing: tokio::sync::Mutex<()>,
@@ -92,6 +94,8 @@ impl OwnUsers {
             None => self.prepare_enabling(&logins, store).await,
         };
         match refusal {
+            // The change also passes unchecked if the hub cannot read the users: etcd 3.4 lacks the call (`Unsupported`), or etcd
+            // already rejects the hub's login (`Denied`). etcd still checks the client's own rights when it receives the change.
             Ok(None) | Err(UsersError::Unsupported | UsersError::Denied(_)) => Ok(()),
             Ok(Some(text)) => Err(CallError::new(
                 Code::InvalidArgument,

@@ -63,7 +63,7 @@ pub(crate) struct Target {
     pub(super) peer: Peer,
     pub(crate) service: Service,
     pub(super) origin: Origin,
-    /// See [`Header::ticket`].
+    /// Proves that this machine has a token for joining. See [`Header::ticket`].
     pub(super) ticket: Vec<u8>,
     pub(super) context: Arc<Mutex<SearchContext>>,
 }

@@ -91,7 +91,7 @@ pub(crate) trait LinkProvider: Send + Sync + 'static {
         false
     }
 
-    /// See [`Relay::visible`].
+    /// Returns the id of the log's history, and the last revision of it that clients may see. See [`Relay::visible`].
     fn visible(&self) -> Option<(u64, Arc<Watermark>)> {
         None
     }

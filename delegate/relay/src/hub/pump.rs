@@ -1,6 +1,6 @@
 //! The pump: the hub's task that watches the home cluster, and fills the relay (the hub's window of compressed log batches).
 //!
-//! 1. The pump starts when the hub begins to serve as the home.
+//! 1. The pump starts when the hub becomes the home's elected hub.
 //! 2. It checks that etcd still has the replica's last write. If not, the home was restored from a backup, and the replica
 //!    and the window are discarded.
 //! 3. It positions an empty window: after the log inherited from the previous hub if possible, and otherwise at etcd's
@@ -9,8 +9,8 @@
 //!    was compressed, so an idle hub adds no delay.
 //! 5. When the watch fails, the pump returns to step 2 and resumes at the next revision. It resets the window only if the
 //!    log cannot continue there.
-//! 6. The pump stops when the hub forwards calls to another hub. It keeps running while the hub's authority is merely
-//!    closed, so that a short interruption does not empty the window.
+//! 6. The pump stops when the hub forwards calls to another hub. It keeps running while the hub only pauses serving (its
+//!    authority is `Closed`), so that a short interruption does not empty the window.
 //!
 //! The window must never contain a gap, nor mix the revisions of two histories.
 
@@ -183,8 +183,10 @@ impl Pump {
 
     /// Checks that the home was not restored from a backup while the watch was down.
     ///
-    /// The hub checks each subscriber's history against its replica. So an empty relay must not get a position before the
-    /// replica itself has passed this check. That also applies while the hub is the home but does not serve its log yet.
+    /// The hub checks each subscriber's history against its replica, so the replica must pass this check first. An empty relay gets its
+    /// position only afterwards, or else the hub could accept subscribers whose history matches an outdated replica.
+    ///
+    /// The check also runs while the hub is already the home but does not accept subscribers yet.
     async fn check_history(&self) -> Result<(), Interruption> {
         planted!(
             TrustsReplicaUntilServing,
@@ -213,6 +215,7 @@ impl Pump {
         let without_record = (ClusterId(header.cluster_id), Epoch::ZERO);
         let cluster_id = self.relay.hub_identity().unwrap_or(without_record).0;
         let batches = self.take_inherited(cluster_id).await?;
+        // Read the identity again, because it may have changed during the await.
         let (cluster_id, epoch) = self.relay.hub_identity().unwrap_or(without_record);
         let end = Position {
             epoch,
@@ -234,8 +237,8 @@ impl Pump {
             Some(write) => self.log.has_lost(write).await?,
             None => false,
         };
-        // An unknown cluster id matches any id. The uplink of a process that has started as the home has loaded no
-        // snapshot, so it has no cluster id.
+        // An unknown cluster id matches any id. The batches come from the *uplink*, the node through which this process has followed the
+        // previous hub. If the process has started as the home, its uplink has loaded no snapshot and so has no cluster id.
         if is_lost || !inherited.cluster_id.matches(cluster_id) {
             return Ok(Vec::new());
         }
@@ -264,6 +267,7 @@ impl Pump {
             counters.encoded_events.increment(batch.events().into());
             counters.raw_bytes.increment(bytes);
             counters.encoded_bytes.increment(batch.frame().len() as u64);
+            // A hub ignores the argument, which is a delegate's term.
             let is_serving = self.log_access.admits(0);
             let _span = is_serving.then(|| metrics::batch_span(&batch, None));
             match self.relay.push(batch, Some(next.into())) {

@@ -76,7 +76,8 @@ pub(super) struct HubServer {
     pub(super) directory: GatewayDirectory,
     siblings: SiblingServer,
     open_calls: OpenCalls,
-    /// See [`HubConfig::certificate_users`](super::HubConfig::certificate_users).
+    /// Pairs of a node and an etcd user that the node may act for. See
+    /// [`HubConfig::certificate_users`](super::HubConfig::certificate_users).
     certificate_users: Vec<(String, String)>,
     /// When the hub last started to fetch the status of all nodes, and the result.
     last_status: tokio::sync::Mutex<(Option<Instant>, Vec<NodeDocument>)>,

@@ -59,7 +59,8 @@ pub(super) struct Spool {
     home: Arc<dyn Home>,
     dir: PathBuf,
     relay: Arc<Relay>,
-    /// See [`LogServer::saved_log`]. The reference is weak, because the task that writes the log owns the log.
+    /// The log that is saved during a download ([`LogServer::saved_log`]). The reference is weak, because the task that writes the log
+    /// owns the log.
     saved_log: Arc<Mutex<Weak<SavedLog>>>,
     current: tokio::sync::Mutex<Option<Arc<SpoolFile>>>,
     tasks: TaskGroup,

@@ -437,7 +437,7 @@ struct NodeEntry {
     timeout: Duration,
     complained_at: Option<Duration>,
     complained_twice: bool,
-    /// See [`Event::Preferred`].
+    /// Whether the node has a hub certificate, and so is preferred as the delegate. See [`Event::Preferred`].
     is_preferred: bool,
     is_stopping: bool,
 }

@@ -24,7 +24,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 const REVISIONS_MAX: usize = 4096;
 const BYTES_MAX: usize = 1 << 20;
 
-/// See [`meridian_revlog::Log::nearby_history`].
+/// Copies past changes from the replica of another node in this region. See [`meridian_revlog::Log::nearby_history`].
 pub(super) async fn fetch(
     node: &NodeState,
     range: &KeyRange,

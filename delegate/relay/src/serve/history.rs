@@ -31,7 +31,7 @@ pub(super) struct History<'s> {
     next: Revision,
     from_file: Option<SavedLogReader>,
     from_home: Option<Commits>,
-    /// See [`Self::prefetch`].
+    /// The first batches, which [`Self::prefetch`] has read ahead.
     prefetched: Vec<Batch>,
     stalled_since: Option<Instant>,
     rounds: u32,

@@ -272,7 +272,7 @@ struct Subscriber<'s> {
     bypass: Option<&'s NodeName>,
     /// The subscriber's region, if it may get unreleased revisions.
     site: Option<&'s String>,
-    /// See [`SubscriptionHead::is_gated`].
+    /// Whether the subscriber also gets unreleased batches. See [`SubscriptionHead::is_gated`].
     is_gated: bool,
     is_chunked: bool,
     /// The function that says up to where the subscriber's site may release revisions by itself, and its argument

@@ -115,7 +115,8 @@ impl StreamQueue {
         let total = state.bytes + bytes;
         let was_empty = state.items.is_empty();
         let is_full = total > QUEUE_BYTES_MAX || state.items.len() >= QUEUE_CHANGES_MAX;
-        // An empty queue accepts a change of any size, because a revision cannot be split.
+        // The queue's own limits do not apply while it is empty, because a revision cannot be split. The client's memory limit
+        // (`charge`) can still reject the change.
         if (is_full && !was_empty) || !state.charge(total) {
             return false;
         }
@@ -168,7 +169,8 @@ impl StreamQueue {
         }
     }
 
-    /// Discards the changes from `base` on. Returns the lowest discarded revision of each watcher.
+    /// Discards the changes that a failover has lost, which are those from revision `base` on. Returns the lowest discarded revision of
+    /// each watcher.
     pub(super) fn discard_from(&self, base: Revision) -> HashMap<WatchId, Revision> {
         let state = &mut *self.state.lock();
         let mut lowest = HashMap::new();
@@ -185,7 +187,7 @@ impl StreamQueue {
                 }
                 Item::Change(..) => true,
                 Item::Control(delivery) => {
-                    // The header of the response must not report a lost revision.
+                    // The header of the response must not report a revision that the failover has lost.
                     delivery.revision = delivery.revision.min(base.previous());
                     true
                 }

@@ -77,13 +77,13 @@ impl Readiness {
         }
     }
 
-    /// See [`Driver::not_ready`].
+    /// Returns why the next machine of a rolling restart must not be stopped yet. See [`Driver::not_ready`].
     pub(crate) fn not_ready(&self, node: Health) -> Option<String> {
         let condition = self.condition(node);
         self.state.lock().not_ready(&condition)
     }
 
-    /// See [`Driver::not_available`].
+    /// Returns why the machine must get no clients. See [`Driver::not_available`].
     pub(crate) fn not_available(&self, node: Health) -> Option<String> {
         let condition = self.condition(node);
         let me = &self.local.me;

@@ -99,7 +99,7 @@ impl State {
         }
     }
 
-    /// Returns why the machine must get no clients.
+    /// Returns why the machine must get no clients. `is_whole_site` says whether it is the only machine of its site.
     pub(crate) fn not_available(
         &mut self,
         condition: &Condition,
@@ -125,8 +125,9 @@ impl State {
 
 /// Whether the machine `me`, which has just started, may report that it is ready because of an outage.
 ///
-/// A gateway may not: no other machine waits for it, and a new gateway would replace a gateway that still has a replica. A
-/// machine that has just joined may not either, because it is not part of an upgrade.
+/// A gateway may not. No other machine waits for a gateway, and a rollout would take the new gateway's readiness as permission to stop
+/// an old gateway that still has a replica. A machine that has never run before may not either, because it has just joined and is not
+/// part of an upgrade.
 pub(crate) fn watches_for_outage(me: &Machine) -> bool {
     me.role != Role::Gateway && me.state.has_started
 }
@@ -204,7 +205,8 @@ impl Facts {
             Health::Good => true,
             // The node's problem follows from the missing quorum, because a hub can do nothing without its cluster.
             _ if self.site == MemberHealth::LacksPeers => true,
-            // Only the elected hub runs the mirror, so this hub cannot be the cause of a degraded site.
+            // A node is degraded while the home moves, or while its site cannot stand in for the home. This hub is not elected, so it
+            // does not run the mirror and cannot be the cause.
             Health::Degraded(_) if !self.is_elected => true,
             Health::Degraded(_) | Health::Down(_) => self.is_home_down(),
         }
@@ -235,11 +237,15 @@ struct Unready {
     node: Health,
     site: MemberHealth,
     was_ready: bool,
+    /// Whether this is the only machine of its site.
     is_whole_site: bool,
 }
 
 impl Unready {
-    /// Whether the machine should get clients, although the same probe then also allows the next machine of its site to be stopped.
+    /// Whether the machine should get clients although it is not ready.
+    ///
+    /// Kubernetes has one readiness probe for both routing and rollouts (decision 0045). So `true` also allows the next machine of the
+    /// site to be stopped.
     fn gets_clients(&self) -> bool {
         match self.site {
             _ if matches!(self.node, Health::Broken(_)) => false,

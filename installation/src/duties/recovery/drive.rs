@@ -58,13 +58,13 @@ struct Recovery {
     machine: HubMachine,
     planner: Planner,
     report: ProgressSender,
-    /// See [`Orders::deciding`].
+    /// Held until the order's record is stored, so that only one order decides at a time. See [`Orders::deciding`].
     deciding: Option<OwnedMutexGuard<()>>,
-    /// See [`Orders::takeovers`].
+    /// Held while the operator waits for this site to become the home. See [`Orders::takeovers`].
     takeover: Option<watch::Receiver<()>>,
 }
 
-/// See [`Driver::execute`].
+/// Performs `order`, and reports its progress. See [`Driver::execute`].
 pub(crate) async fn execute(
     driver: &Arc<Driver>,
     order: Order,

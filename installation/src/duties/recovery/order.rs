@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub enum Order {
     /// Shows what [`Order::Recover`] would do.
     DryRun,
-    /// Ends a state that the installation does not leave by itself, such as a lost home without an arbiter.
+    /// Recovers from a failure that does not heal by itself, such as the loss of the home in an installation without an arbiter.
     Recover,
     /// Like [`Order::Recover`], but only if a dry run would still propose this.
     Confirmed(Proposal),
@@ -29,7 +29,8 @@ pub enum Order {
 pub enum Proposal {
     /// This site becomes the home without these machines.
     TakeOver(Vec<String>),
-    /// This site becomes the home with data that the machine had set aside.
+    /// This site becomes the home with an old data directory, which the machine kept when its etcd member's data was replaced. That
+    /// directory is used only if the member has no other data.
     TakeOverWithOldData,
     /// The home stays, and gets a new arbiter.
     ReplaceArbiter,

@@ -38,9 +38,11 @@ pub(crate) struct Rollout {
     driver: Arc<Driver>,
     editor: Arc<Editor>,
     settings: watch::Receiver<Arc<SharedSettings>>,
-    /// Identifies the settings in the last facts.
+    /// Identifies all of this machine's settings at the last observation. The digest in `Facts` covers only the settings that can need a
+    /// restart.
     digest: Digest,
-    /// See [`MachineReport::enforced`].
+    /// The last `access_version` of the record that this machine's ports, certificate and etcd members enforce. It is reported as
+    /// [`MachineReport::enforced`].
     enforced: i64,
     applied: Applied,
     overrides: BTreeMap<String, String>,
@@ -222,6 +224,8 @@ impl Rollout {
         self.last_check.as_ref()?.objection.clone()
     }
 
+    /// Reports to the planner when etcd accepts the password in the hubs' password file, and when the hubs' built-in user can log in
+    /// again after a change of its password. The second check resets that user if etcd rejects its login.
     async fn check_passwords(&mut self) {
         if self.planner.is_password_unconfirmed()
             && timeout(RECHECK_INTERVAL, self.editor.node.has_valid_password()).await

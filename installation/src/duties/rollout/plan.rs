@@ -58,7 +58,7 @@ pub(crate) struct Facts {
     /// Why `wanted` would not work on this machine.
     pub(crate) objection: Option<String>,
     pub(crate) health: Health,
-    /// See [`stand_ins`].
+    /// The sites that can stand in as the home while this machine restarts. See [`stand_ins`].
     pub(crate) stand_ins: Vec<String>,
     /// Whether an operator has paused failover. This is checked only if [`Planner::may_ask_for_turn`].
     pub(crate) is_paused: bool,

@@ -135,7 +135,7 @@ impl HubMachine {
         }
     }
 
-    /// See [`Summary::home`].
+    /// Returns the region that is or is becoming the home, or `None` while a machine restarts. See [`Summary::home`].
     fn settled_home(&self, machines: &[MachineSummary]) -> Option<String> {
         let is_restarting = machines
             .iter()

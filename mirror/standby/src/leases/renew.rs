@@ -53,8 +53,8 @@ pub(super) async fn renew_batch(
 
 /// Returns a list of leases that is at least as new as `revision`.
 ///
-/// etcd lists leases from one member's local state. A list is accepted only if the same member had
-/// already reported that revision in an earlier response.
+/// etcd lists leases from one member's local state, which may lag. A response's own header does not prove that its list is as new as the
+/// header's revision. So a list is accepted only if the same member had already reported `revision` in an earlier response.
 pub(crate) async fn list_since<F>(
     revision: Revision,
     mut list: impl FnMut() -> F,

@@ -171,6 +171,7 @@ async fn mirror_waits_for_a_stopped_home() {
     clusters.stop().await;
 }
 
+/// The *hold* is the extra TTL of the standby's leases. After a longer outage, leases may have expired there and deleted their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_outage_longer_than_the_hold_triggers_a_copy() {
     let mut clusters = Clusters::start(newest(), 1).await;
@@ -203,6 +204,7 @@ async fn standby_outage_longer_than_the_hold_triggers_a_copy() {
     clusters.stop().await;
 }
 
+/// The standby records its hold in the TTL of a reserved lease, `LOGICAL_MARKER`.
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_shorter_hold_overrides_the_configured_one() {
     let clusters = Clusters::embedded();

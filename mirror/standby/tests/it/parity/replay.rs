@@ -55,7 +55,8 @@ async fn check_replay(pair: Pair, before: &[Operation], after: &[Operation]) {
     }
     first.stop().await;
     if pair.use_peer_port {
-        // A lost response suspends proposals for a while.
+        // After a lost response, the mirror sends no Raft proposals to the peer port for a while. Stop losing responses, and wait until
+        // it sends them again.
         pair.chaos.reliable(true);
         let deadline = Instant::now() + TIMEOUT;
         while second.status().proposals == 0 {
@@ -236,7 +237,7 @@ async fn check_repeated_keys(pair: Pair) {
         vec![put("a"), put("b"), put("z")],
         vec![put("a"), delete("a")],
         vec![put("new"), put("b"), delete("new"), put("c")],
-        // The mirror's guard key lies between "b" and "z".
+        // The mirror's guard key, which makes each replayed transaction apply exactly once, lies between "b" and "z".
         vec![delete_from("b"), put("z"), put("b")],
         vec![delete_from("z"), put("z"), delete("z")],
         vec![put("after")],
@@ -264,6 +265,7 @@ async fn writes_after_a_handover_are_not_mirrored() {
     pair.home.put(KEY, first.to_bytes()).await;
     pair.home.put(b"a", b"2".to_vec()).await;
     pair.catch_up(&mirror).await;
+    // The guard key's version counts the revisions that were replayed since the last topology record.
     let (_, guard) = pair.standby.get(GUARD).await.unwrap();
     assert_eq!(
         guard.map(|guard| guard.fields().version),
@@ -316,7 +318,8 @@ async fn consecutive_topology_records_are_applied_once_each() {
     }
 }
 
-/// Serves buffered commits like a hub, or else the home's log until it is lost.
+/// A log for tests. `Buffered` serves fixed commits, like a hub's buffer. `Live` serves the home's log, and refuses new streams once its
+/// token is cancelled.
 enum TestLog {
     Buffered(Vec<Commit>),
     Live(Cluster, CancellationToken),
