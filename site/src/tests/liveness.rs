@@ -232,14 +232,18 @@ async fn lose_all_but(survivors: Survivors, world: &World, random: &mut Rng) -> 
     }
     let result = stays_home(world, home).await;
     // A site that is not needed may have become the standby in sync just before its loss.
-    let in_sync = world
-        .status(home)
-        .and_then(|status| status.failover.in_sync);
-    let has_lost_standby = in_sync.is_some_and(|site| !needed.contains(&site_named(&site)));
-    if result.is_err() && setup.mode == Mode::Wait && has_lost_standby {
+    if result.is_err() && waits_for_lost_standby(world, home, |site| !needed.contains(&site)) {
         return names_the_way_out(world, home).await;
     }
     result
+}
+
+/// Whether writes wait for a standby, and the standby in sync is lost. A new hub at `home` then cannot use another standby.
+fn waits_for_lost_standby(world: &World, home: usize, is_lost: impl Fn(usize) -> bool) -> bool {
+    let in_sync = world
+        .status(home)
+        .and_then(|status| status.failover.in_sync);
+    world.setup.mode == Mode::Wait && in_sync.is_some_and(|site| is_lost(site_named(&site)))
 }
 
 /// Checks the status of a home whose new hub must wait for a lost standby (decision 0018).
@@ -319,9 +323,15 @@ async fn heal_only(survivors: Survivors, world: &World, mut lasting: Vec<Lasting
             sleep(world.setup.home_lease).await;
             let serves = || world.hub(home).site().is_some_and(|site| site.is_home());
             world.until("the home serves", serves).await?;
-            world
+            let result = world
                 .resumes(|node| is_unharmed_hub(node, home, &lasting))
-                .await
+                .await;
+            let is_lost =
+                |site| !needed.contains(&site) && lasting.iter().any(|kept| affects(kept, site));
+            if result.is_err() && waits_for_lost_standby(world, home, is_lost) {
+                return names_the_way_out(world, home).await;
+            }
+            result
         };
         tokio::select! {
             result = writes => return result.map_err(|error| format!("during {kept:?}, {error}")),
@@ -346,6 +356,16 @@ fn spares(lasting: &Lasting, setup: Setup, needed: &[usize], weakened: &mut Vec<
         }
         Fault::Arbiter(_) => !needed.contains(&ARBITER),
         _ => false,
+    }
+}
+
+fn affects(lasting: &Lasting, site: usize) -> bool {
+    match lasting.fault {
+        Fault::Partition(other) | Fault::PartitionOneWay(other) => {
+            [lasting.site, other].contains(&site)
+        }
+        Fault::Arbiter(_) => false,
+        _ => lasting.site == site,
     }
 }
 
