@@ -338,7 +338,8 @@ async fn retire_root(dir: &Directory) -> Result<()> {
     let record = change(dir, HubRequest::RetireRoot(dir.newest_root()?)).await?;
     if !record.invitations.is_empty() {
         show_warning(&format!(
-            "tokens from before the rotation no longer work for `join`, but stay valid. Revoke them: see `{}`",
+            "`join` refuses the tokens from before the rotation, because they name the old root. But the sites still accept \
+             their secrets, so revoke them. `{}` lists them",
             Advice::TokenList
         ));
     }
