@@ -117,7 +117,7 @@ impl LocalReads {
         } else if self.wait_ms.max(self.previous_wait_ms) > WAIT_MS_MAX {
             Err(format!(
                 "the wait is {} ms; set local_reads.wait to at most {WAIT_MS_MAX}ms",
-                self.wait_ms
+                self.wait_ms.max(self.previous_wait_ms)
             ))
         } else {
             Ok(())
