@@ -32,6 +32,6 @@ public class Greeter {
 
     @GetMapping("/call")
     String call() throws java.io.IOException {
-        return services.execute("provider", it -> http.get().uri(it.getUri() + "/greeting").retrieve().body(String.class));
+        return services.execute("provider", instance -> http.get().uri(instance.getUri() + "/greeting").retrieve().body(String.class));
     }
 }
