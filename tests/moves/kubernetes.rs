@@ -334,7 +334,7 @@ struct Write {
 async fn write_constantly(api: Api, region: usize, writes: &Mutex<Vec<Write>>) {
     let mut open = None;
     let path = format!("{OBJECTS}/configmaps");
-    for number in 0.. {
+    for number in 0..u64::MAX {
         let name = format!("change-{region}-{number}");
         let started = Instant::now();
         let body = json!({"metadata": {"name": name}}).to_string();

@@ -124,8 +124,8 @@ async fn restore_and_adopt(
     sites.gateways[home].write("k", "kept").await?;
     let backup = sites.clusters[home].snapshot()?;
     let mut watches = Vec::new();
-    for region in 0..REGIONS.len() {
-        let client = sites.gateways[region].connect()?;
+    for gateway in &sites.gateways[..REGIONS.len()] {
+        let client = gateway.connect()?;
         watches.push(
             WatchStream::start(&client, watching::of_key("lost"))
                 .await?

@@ -31,7 +31,9 @@ impl TlsProxies {
     ) -> Result<SocketAddr> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca)?)?;
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(meridian_runtime::tls::provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
         let config = match identity {
             None => builder.with_no_client_auth(),
             Some(Identity { cert, key }) => builder.with_client_auth_cert(

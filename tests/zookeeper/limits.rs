@@ -162,7 +162,8 @@ async fn client_certificate_is_an_x509_identity_also_for_imports() -> Result<()>
         roots.add(CertificateDer::from_pem_file(ca.file())?)?;
         let chain = vec![CertificateDer::from_pem_file(files.cert)?];
         let key = PrivateKeyDer::from_pem_file(files.key)?;
-        let config = rustls::ClientConfig::builder()
+        let config = rustls::ClientConfig::builder_with_provider(meridian_runtime::tls::provider())
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)?;
         let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));

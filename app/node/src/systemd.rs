@@ -24,7 +24,7 @@ const STATUS_CHARS_MAX: usize = 500;
 /// Reports when startup is complete, and every change of readiness. Does nothing outside systemd.
 pub async fn report_readiness(not_ready: impl Fn() -> Option<String>) -> Infallible {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
     let start = Instant::now();
     let mut sent = String::new();

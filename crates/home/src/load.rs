@@ -454,7 +454,7 @@ impl Load {
         let keep_first = |first: u64| (first >> 32 != u64::from(connection)).then_some(attempt);
         let first = self
             .unsuccessful_login(call)
-            .fetch_update(Relaxed, Relaxed, keep_first)
+            .try_update(Relaxed, Relaxed, keep_first)
             .err();
         let is_guessing = first.is_some_and(|first| first != attempt);
         let (last_correct, fingerprint) = self.fingerprint(call);

@@ -9,8 +9,8 @@ use proc_macro::TokenStream;
 use quote::{ToTokens, format_ident, quote};
 use syn::{
     Block, FnArg, ImplItem, Item, Lifetime, ParenthesizedGenericArguments, Pat, Receiver,
-    ReturnType, Signature, TraitItem, Type, TypeBareFn, TypeReference, parse_macro_input,
-    parse_quote,
+    ReceiverKind, ReturnType, Signature, TraitItem, Type, TypeFnPtr, TypeReference,
+    parse_macro_input, parse_quote,
     visit_mut::{self, VisitMut},
 };
 
@@ -100,7 +100,7 @@ struct NameLifetimes;
 
 impl VisitMut for NameLifetimes {
     fn visit_receiver_mut(&mut self, receiver: &mut Receiver) {
-        if let Some((_, lifetime)) = &mut receiver.reference {
+        if let ReceiverKind::Reference(_, lifetime, _) = &mut receiver.kind {
             lifetime.get_or_insert_with(call_lifetime);
         }
         visit_mut::visit_receiver_mut(self, receiver);
@@ -121,5 +121,5 @@ impl VisitMut for NameLifetimes {
     fn visit_parenthesized_generic_arguments_mut(&mut self, _: &mut ParenthesizedGenericArguments) {
     }
 
-    fn visit_type_bare_fn_mut(&mut self, _: &mut TypeBareFn) {}
+    fn visit_type_fn_ptr_mut(&mut self, _: &mut TypeFnPtr) {}
 }

@@ -109,7 +109,7 @@ impl FrameDecoder {
 /// Collects frames for a single write, without copying large payloads.
 #[derive(Clone, Debug, Default)]
 pub struct FrameBuffer {
-    chunks: SmallVec<[Bytes; 4]>,
+    chunks: SmallVec<Bytes, 4>,
     small: BytesMut,
 }
 
@@ -163,7 +163,7 @@ impl FrameBuffer {
     }
 
     /// Returns the encoded frames.
-    pub fn into_chunks(mut self) -> SmallVec<[Bytes; 4]> {
+    pub fn into_chunks(mut self) -> SmallVec<Bytes, 4> {
         self.flush_small();
         self.chunks
     }

@@ -81,7 +81,7 @@ impl Installation<'_> {
     }
 
     async fn write(&self) {
-        for count in 0.. {
+        for count in 0..usize::MAX {
             sleep(Duration::from_millis(300)).await;
             let host = count % self.world.lock().hosts.len().max(1);
             let Some(site) = self.site(host) else {

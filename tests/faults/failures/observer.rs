@@ -161,7 +161,7 @@ fn lock(observations: &Mutex<Observations>) -> MutexGuard<'_, Observations> {
 }
 
 async fn send(request: ProbeKind, client: Client, observations: Arc<Mutex<Observations>>) {
-    for n in 0_u64.. {
+    for n in 0..u64::MAX {
         let key = format!("{PREFIX}{n}");
         let call = async {
             if request == ProbeKind::Write {

@@ -148,7 +148,6 @@ impl Process {
 }
 
 impl Drop for Process {
-    #[expect(clippy::print_stderr, reason = "shows the log of a failed test")]
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {

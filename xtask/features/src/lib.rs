@@ -5,3 +5,6 @@
 //!
 //! `cargo build --release` includes this crate, because features cannot depend on the profile. The code behind the
 //! features therefore also requires `debug_assertions`, which `tidy` checks.
+
+// Cargo warns about a dependency that no code names.
+use {meridian_catalog as _, meridian_link as _, meridian_runtime as _};

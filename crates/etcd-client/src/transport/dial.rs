@@ -278,8 +278,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_responses_to_cancelled_calls_do_not_end_a_shared_connection() {
         let dialer = &mut dialers(&["http://etcd:2379".into()], None, false).unwrap()[0];
-        // h2 remembers a few cancelled streams, and has one limit for those and one for the others.
-        for (calls, frames) in [(2000, 1), (1, 70_000)] {
+        // h2 remembers 8,192 cancelled streams, and has one limit for those and one for the others.
+        for (calls, frames) in [(10_000, 1), (1, 70_000)] {
             for is_shared in [true, false] {
                 dialer.is_shared = is_shared;
                 assert_eq!(survives(dialer, calls, frames).await, is_shared, "{calls}");

@@ -45,6 +45,6 @@ impl RateLimit {
             Some(full_at.max(now) + self.interval_nanos).filter(|at| *at <= now + SECOND_NANOS)
         };
         let bucket = &self.full_at[hash as usize % BUCKETS];
-        bucket.fetch_update(Relaxed, Relaxed, take).is_ok()
+        bucket.try_update(Relaxed, Relaxed, take).is_ok()
     }
 }

@@ -228,7 +228,7 @@ impl FlowControl {
         let raised = |budget: i64| Some(budget.saturating_add(bytes).min(CREDIT_BYTES));
         let _ = self
             .budget
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, raised);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, raised);
         self.wake.notify_one();
     }
 

@@ -126,7 +126,9 @@ async fn join_hub(
         .set_cluster_id_if_empty(ClusterId(welcome.cluster_id));
     let _serving = serve_in_background(node, link);
     report(HubEvent::Up(link.clone(), epoch)).await;
-    Ok(run_hub_session(node, id, control, complaints).await?)
+    run_hub_session(node, id, control, complaints)
+        .await
+        .map_err(SessionError::from)
 }
 
 async fn run_hub_session(
@@ -240,7 +242,9 @@ pub(super) async fn connect_to_delegate(
     let _serving = serve_in_background(node, &link);
     node.report(NodeEvent::Delegate(id, DelegateEvent::Up(link.clone())))
         .await;
-    Ok(run_peer_session(node, control, Some(id)).await?)
+    run_peer_session(node, control, Some(id))
+        .await
+        .map_err(SessionError::from)
 }
 
 /// Runs either end of a session within the region. `delegate` is the session's task id at the member's end, and

@@ -60,7 +60,7 @@ pub(super) fn soa(domain: &Name) -> Record {
     Record::from_rdata(domain.clone(), 0, RData::SOA(data))
 }
 
-/// Returns a node's metadata as TXT records.
+/// Returns a node's metadata as TXT records. Leaves out an entry that exceeds the 64 KiB of a record.
 pub(super) fn meta(owner: &Name, meta: &StringMap, ttl: u32) -> Vec<Record> {
     let text = |(key, value): (&String, &String)| {
         if key.starts_with(PLAIN_TXT_PREFIX) {
@@ -70,10 +70,10 @@ pub(super) fn meta(owner: &Name, meta: &StringMap, ttl: u32) -> Vec<Record> {
         }
     };
     let record = |text: String| {
-        let strings = text.as_bytes().chunks(STRING_BYTES_MAX).collect();
-        Record::from_rdata(owner.clone(), ttl, RData::TXT(TXT::from_bytes(strings)))
+        let data = TXT::try_new(text.as_bytes().chunks(STRING_BYTES_MAX)).ok()?;
+        Some(Record::from_rdata(owner.clone(), ttl, RData::TXT(data)))
     };
-    meta.iter().map(text).map(record).collect()
+    meta.iter().map(text).filter_map(record).collect()
 }
 
 pub(super) fn subdomain(labels: &str, domain: &Name) -> Option<Name> {

@@ -67,7 +67,7 @@ pub(super) struct Plan {
 }
 
 /// The revisions that have changed each key, in order.
-type KeyIndex = BTreeMap<Box<[u8]>, SmallVec<[Revision; 2]>>;
+type KeyIndex = BTreeMap<Box<[u8]>, SmallVec<Revision, 2>>;
 
 /// A run of consecutive revisions, indexed by key.
 pub(super) struct Segment {
@@ -227,7 +227,7 @@ impl Segment {
                 Some(revisions) => revisions.push(change.revision),
                 None => {
                     self.index_bytes += KEY_BYTES + key.len();
-                    index.insert(key.into(), SmallVec::from_slice(&[change.revision]));
+                    index.insert(key.into(), SmallVec::from([change.revision]));
                 }
             }
         }

@@ -78,7 +78,7 @@ pub enum DeliveryKind {
     /// A watcher has ended.
     Canceled(WatchId, Cancellation),
     /// Complete revisions, in order. [`WatchSpec::matches`] selects the watcher's events in them.
-    Events(WatchId, Arc<WatchSpec>, SmallVec<[Arc<Change>; 1]>),
+    Events(WatchId, Arc<WatchSpec>, SmallVec<Arc<Change>, 1>),
     /// This watcher, or every watcher if `None`, has received all events up to the revision.
     Progress(Option<WatchId>),
 }

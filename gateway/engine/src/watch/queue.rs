@@ -13,7 +13,7 @@ use std::{
 use meridian_keyspace::{Change, Revision};
 use meridian_runtime::limits::{Account, Charge, Resource};
 use parking_lot::Mutex;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::delivery::{Cancellation, Delivery, DeliveryKind, WatchId, WatchSpec};
@@ -262,7 +262,9 @@ impl StreamQueue {
                         earlier.revision = revision;
                         changes.push(change);
                     } else {
-                        out.push(DeliveryKind::Events(id, spec, smallvec![change]).at(revision));
+                        out.push(
+                            DeliveryKind::Events(id, spec, SmallVec::from([change])).at(revision),
+                        );
                     }
                 }
             }

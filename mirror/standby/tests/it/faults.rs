@@ -111,7 +111,7 @@ impl Home for Interceptor {
         let take = |budget: u32| budget.checked_sub(1);
         match self
             .budget
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, take)
         {
             Err(_) => Err(injected_error()),
             Ok(1) => {

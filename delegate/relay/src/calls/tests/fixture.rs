@@ -144,7 +144,7 @@ impl Home for ScriptedHome {
             _ => {
                 let fewer = |hangs: usize| hangs.checked_sub(1);
                 let order = (Ordering::SeqCst, Ordering::SeqCst);
-                if self.hangs.fetch_update(order.0, order.1, fewer).is_ok() {
+                if self.hangs.try_update(order.0, order.1, fewer).is_ok() {
                     self.hang().await;
                 }
                 Ok(Reply {
