@@ -40,7 +40,7 @@ jobs:
       - &go
         uses: actions/setup-go@v5
         with:
-          go-version: stable
+          go-version-file: tests/porcupine/go.mod
           cache: false
       - &micromamba
         uses: mamba-org/setup-micromamba@v2
@@ -52,7 +52,7 @@ jobs:
         uses: Swatinem/rust-cache@v2
         with:
           cache-directories: .meridian/tools
-          key: ${{ hashFiles('xtask/src/setup.rs') }}
+          key: ${{ hashFiles('xtask/src/setup.rs', '.python-version') }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo xtask test
 
@@ -65,6 +65,24 @@ jobs:
       - *checkout
       - *go
       - *micromamba
+      - &java
+        uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - &maven
+        name: Install Maven
+        env:
+          VERSION: 3.10.3
+        run: |
+          curl --fail --silent --show-error --output /tmp/maven.tar.gz \
+              "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz"
+          tar --extract --file /tmp/maven.tar.gz --directory /opt
+          echo "/opt/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"
+      - &node
+        uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - *cache
       - run: cargo xtask test-all
 
@@ -86,6 +104,9 @@ jobs:
       - *checkout
       - *go
       - *micromamba
+      - *java
+      - *maven
+      - *node
       - run: cargo xtask test-release
 
   # The build runs the code of dependencies, so it has no right to sign or to publish.
@@ -112,6 +133,9 @@ jobs:
       - *checkout
       - *go
       - *micromamba
+      - *java
+      - *maven
+      - *node
       - &download
         uses: actions/download-artifact@v4
         with: *artifacts

@@ -40,7 +40,7 @@ pub(crate) async fn run(
     launcher.check_installation_binary()?;
     let dir = launcher.new_dir("callgrind")?;
     fs::write(dir.join("clock.c"), include_str!("slow_clock.c"))?;
-    let flags = "-O2 -shared -fPIC -o clock.so clock.c".split(' ');
+    let flags = "-std=gnu23 -O2 -shared -fPIC -o clock.so clock.c".split(' ');
     stdout_of(Command::new("cc").current_dir(&dir).args(flags))?;
     stdout_of(Command::new("valgrind").arg("--version")).context("install valgrind")?;
     let mut counted = launcher.with_binary(&launcher.meridian)?;

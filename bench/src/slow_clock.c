@@ -14,5 +14,5 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 
 int epoll_wait(int poll, struct epoll_event *events, int count, int ms) {
-    return epoll_pwait(poll, events, count, ms > 0 && ms < 1 << 20 ? 32 * ms : ms, NULL);
+    return epoll_pwait(poll, events, count, ms > 0 && ms < 1 << 20 ? 32 * ms : ms, nullptr);
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 
-use crate::{long_test::Binary, process, workspace::Workspace};
+use crate::{long_test::Binary, process, setup::languages, workspace::Workspace};
 
 /// Options of `browser`.
 #[derive(Debug, clap::Args)]
@@ -18,8 +18,11 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: Options) -> Result<()> {
+    languages::NODE.require()?;
     let find = |name| {
-        process::on_path(name).with_context(|| format!("{name} is not in PATH. Install Node.js 20 or later, npm, Chromium, etcd and etcdctl"))
+        process::on_path(name).with_context(|| {
+            format!("{name} is not in PATH. Install npm, Chromium, etcd and etcdctl")
+        })
     };
     let mut npm = workspace.program(find("npm")?);
     let mut node = workspace.program(find("node")?);

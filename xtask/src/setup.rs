@@ -1,9 +1,10 @@
 //! `cargo xtask setup`: installs the programs that tests need. It starts no services.
 //!
-//! Most go into the workspace and need only Go. The rest are Debian packages, which only root can install.
+//! Most go into the workspace and need only their language, see [`languages`]. The rest are Debian packages, which only root can install.
 //! In CI, setup fails if a program is missing afterwards. Elsewhere the tests that need it are skipped.
 
 mod debian;
+pub(crate) mod languages;
 
 use std::{
     env, fs,
@@ -13,7 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use crate::{
@@ -25,12 +26,9 @@ use crate::{
 const ETCD_VERSION: &str = "3.7.5";
 
 /// `test-all` repeats some tests with these, and with Debian's.
-const OLDER_ETCD_VERSIONS: [&str; 2] = ["3.6.16", "3.5.37"];
+const OLDER_ETCD_VERSIONS: [&str; 2] = ["3.6.18", "3.5.37"];
 
 const NEXTEST_VERSION: &str = "0.9.132";
-
-/// From this release on, Go downloads the newer toolchain that a module asks for.
-const GO_VERSION_MIN: (u32, u32) = (1, 21);
 
 /// The newest release that conda-forge has.
 const CONSUL_VERSION: &str = "1.7.3";
@@ -46,9 +44,9 @@ const ETCD_PROGRAMS: [(&str, &str); 3] = [
 const PYTHON_PACKAGES: [&str; 5] = [
     "etcd3==0.12.0",
     "protobuf==3.20.3",
-    "grpcio>=1.60,<2",
+    "grpcio>=1.86,<2",
     "tenacity<10",
-    "py-consul==1.8.0",
+    "py-consul==1.9.0",
 ];
 
 const NACOS_GO_PACKAGE: &str = "github.com/nacos-group/nacos-sdk-go/v2/clients@v2.3.2";
@@ -107,12 +105,6 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
         packages: &["iproute2"],
     },
     SystemTool {
-        name: "Python",
-        needed_by: Tests::Default,
-        is_installed: has_python,
-        packages: &["python3-venv"],
-    },
-    SystemTool {
         name: "ZooKeeper and kazoo",
         needed_by: Tests::Default,
         is_installed: || {
@@ -129,18 +121,6 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
             process::on_path("etcd").is_some() && process::on_path("etcdctl").is_some()
         },
         packages: &["etcd-server", "etcd-client"],
-    },
-    SystemTool {
-        name: "Maven and a JDK",
-        needed_by: Tests::All,
-        is_installed: || process::on_path("mvn").is_some() && process::on_path("javac").is_some(),
-        packages: &["maven", "default-jdk-headless"],
-    },
-    SystemTool {
-        name: "Node.js",
-        needed_by: Tests::All,
-        is_installed: || process::on_path("npm").is_some(),
-        packages: &["npm"],
     },
     SystemTool {
         name: "HAProxy",
@@ -232,6 +212,7 @@ const LOCAL_TOOLS: &[LocalTool] = &[
         needed_by: Tests::All,
         is_installed: |workspace| workspace.tools().join("nacos-node").exists(),
         install: |workspace| {
+            languages::NODE.require()?;
             let flags = [
                 "install",
                 "nacos@2.6.3",
@@ -275,7 +256,7 @@ pub(crate) fn check(workspace: &Workspace, tests: Tests) -> Result<()> {
         "the tests need Linux. Run them in a virtual machine or a container"
     );
     if !has_etcd(&workspace.tools(), ETCD_VERSION) || !has_current_porcupine(workspace) {
-        check_go()?;
+        languages::GO.require()?;
     }
     if let Some(advice) = advice(tests)
         && debian::check_can_install().is_err()
@@ -346,31 +327,6 @@ pub(crate) fn is_ci() -> bool {
     env::var_os("CI").is_some_and(|value| value == "true")
 }
 
-fn check_go() -> Result<()> {
-    let found = go(Path::new("/")).and_then(|mut go| process::output(go.arg("version")));
-    let (major, minor) = GO_VERSION_MIN;
-    let problem = match found {
-        Ok(text) if go_version(&text) >= Some(GO_VERSION_MIN) => return Ok(()),
-        Ok(text) => format!("this machine has {}", text.trim()),
-        Err(error) => format!("{error:#}"),
-    };
-    bail!(
-        "the tests build etcd with Go {major}.{minor} or later, but {problem}. Install it from https://go.dev/dl/, and put it in PATH"
-    )
-}
-
-/// Reads the major and minor number from the output of `go version`.
-fn go_version(text: &str) -> Option<(u32, u32)> {
-    let (major, rest) = text.rsplit_once(" go")?.1.split_once('.')?;
-    let minor = rest.split(|c: char| !c.is_ascii_digit()).next()?;
-    Some((major.parse().ok()?, minor.parse().ok()?))
-}
-
-/// Debian's Python lacks `ensurepip` until `python3-venv` is installed.
-fn has_python() -> bool {
-    process::output(Command::new("python3").args(["-c", "import ensurepip, venv"])).is_ok()
-}
-
 /// Whether `program` is in PATH, or in the conda environment `prefix`.
 fn has_program(workspace: &Workspace, prefix: &str, program: &str) -> bool {
     let installed = workspace.tools().join(prefix).join("bin").join(program);
@@ -400,6 +356,8 @@ fn is_built_from(workspace: &Workspace, tool: &str, sources: &[&str]) -> bool {
 
 /// Fetches the jars of each client of Nacos, and builds a copy of the example.
 fn install_java_clients(workspace: &Workspace) -> Result<()> {
+    languages::JAVA.require()?;
+    languages::MAVEN.require()?;
     let maven = |project: PathBuf, arguments: &[&str]| {
         download(
             Command::new("mvn")
@@ -597,9 +555,9 @@ pub(crate) fn go(module: &Path) -> Result<Command> {
 /// Creates a virtual environment. Use only its `bin/python`: the other scripts in `bin` refer to the temporary
 /// path where it was built.
 fn install_python_clients(tools: &Path, name: &str, packages: &[&str]) -> Result<()> {
-    ensure!(has_python(), "Python with venv is not installed");
+    let python = languages::python(tools)?;
     create_atomically(tools, name, |dir| {
-        execute(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
+        execute(Command::new(python).args(["-m", "venv"]).arg(dir))?;
         let mut pip = Command::new(dir.join("bin/python"));
         pip.args(["-m", "pip", "install", "--quiet", "--no-input"]);
         download(pip.arg("--disable-pip-version-check").args(packages))
@@ -645,24 +603,6 @@ fn retry(delays: &[Duration], mut attempt: impl FnMut() -> Result<()>) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn go_versions_are_compared_as_numbers() {
-        for (text, is_enough) in [
-            ("go version go1.9.7 linux/amd64", false),
-            ("go version go1.19.8 linux/amd64", false),
-            ("go version go1.21 linux/arm64", true),
-            ("go version go1.27rc1 linux/amd64", true),
-            ("go version devel go1.27-0a1b2c linux/amd64", true),
-            ("", false),
-        ] {
-            assert_eq!(
-                go_version(text) >= Some(GO_VERSION_MIN),
-                is_enough,
-                "{text}"
-            );
-        }
-    }
 
     #[test]
     fn a_download_is_repeated_until_it_succeeds_or_has_no_attempts_left() {

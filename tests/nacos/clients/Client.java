@@ -3,11 +3,7 @@
 import com.alibaba.nacos.api.NacosFactory;
 import com.alibaba.nacos.api.config.listener.AbstractListener;
 import com.alibaba.nacos.api.naming.listener.NamingEvent;
-import java.util.List;
-import java.util.Properties;
-import java.util.concurrent.BlockingQueue;
-import java.util.concurrent.LinkedBlockingQueue;
-import java.util.concurrent.TimeUnit;
+import module java.base;
 
 public class Client {
     public static void main(String[] arguments) {

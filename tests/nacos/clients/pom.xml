@@ -13,7 +13,7 @@
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
   <profiles>
@@ -23,7 +23,7 @@
     </profile>
     <profile>
       <id>java-2</id>
-      <properties><client>2.5.1</client></properties>
+      <properties><client>2.5.2</client></properties>
     </profile>
     <profile>
       <id>java-3</id>
@@ -31,12 +31,12 @@
     </profile>
     <profile>
       <id>dubbo</id>
-      <properties><client>2.5.1</client></properties>
+      <properties><client>2.5.2</client></properties>
       <dependencies>
         <dependency>
           <groupId>org.apache.dubbo</groupId>
           <artifactId>dubbo</artifactId>
-          <version>3.3.6</version>
+          <version>3.3.7</version>
         </dependency>
       </dependencies>
     </profile>
