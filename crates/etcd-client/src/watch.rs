@@ -403,9 +403,7 @@ mod tests {
             compacted: Revision::new(9),
             ..WatchBatch::default()
         };
-        assert!(
-            matches!(cancel_error(&compacted), WatchError::Compacted { compacted } if compacted.get() == 9)
-        );
+        std::assert_matches!(cancel_error(&compacted), WatchError::Compacted { compacted } if compacted.get() == 9);
         let no_leader = WatchBatch {
             cancel_reason: "etcdserver: no leader".into(),
             ..WatchBatch::default()

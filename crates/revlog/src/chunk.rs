@@ -166,10 +166,7 @@ mod tests {
         let mut cut = Vec::new();
         zstandard::Compressor::new(1, 0).compress(b"abc", End::Flush, &mut cut);
         let wrong = chunk_frame(1, 7, &cut);
-        assert!(matches!(
-            decoder.decode(&wrong),
-            Err(DecodeError::Compression(_))
-        ));
+        std::assert_matches!(decoder.decode(&wrong), Err(DecodeError::Compression(_)));
         assert_eq!(decoder.decode(&good).unwrap(), records);
     }
 

@@ -354,10 +354,7 @@ mod tests {
         let mut decoder = Decoder::new();
         decoder.decode(&batches[0]).unwrap();
         let wrong = hostile(100, Codec::Continuous, b"no zstd at all");
-        assert!(matches!(
-            decoder.decode(&wrong),
-            Err(DecodeError::Compression(_))
-        ));
+        std::assert_matches!(decoder.decode(&wrong), Err(DecodeError::Compression(_)));
         assert_eq!(
             decoder.decode(&batches[1]),
             Err(DecodeError::MissingContext)
@@ -373,10 +370,7 @@ mod tests {
         let mut decoder = Decoder::new();
         for raw_len in [max, compressed.raw_len() + 1, compressed.raw_len() - 1] {
             let error = decoder.decode(&hostile(raw_len, Codec::Zstd, compressed.payload()));
-            assert!(
-                matches!(error, Err(DecodeError::Compression(_))),
-                "{error:?}"
-            );
+            std::assert_matches!(error, Err(DecodeError::Compression(_)));
             assert!(decoder.raw.capacity() <= 128 << 10);
         }
     }
@@ -388,10 +382,7 @@ mod tests {
         let mut bomb = Vec::new();
         compressor.compress(&vec![0; 32 << 20], crate::zstandard::End::Flush, &mut bomb);
         let error = decoder.decode(&hostile(1000, Codec::Continuous, &bomb));
-        assert!(
-            matches!(error, Err(DecodeError::Compression(_))),
-            "{error:?}"
-        );
+        std::assert_matches!(error, Err(DecodeError::Compression(_)));
         assert!(decoder.raw.capacity() <= 128 << 10);
     }
 

@@ -332,10 +332,7 @@ mod tests {
             async move { accepted.accept().await.map(|(kind, _, _)| kind) }
         });
         let read = timeout(TIMEOUT, recv.read_chunk(10, true)).await.unwrap();
-        assert!(
-            matches!(read, Err(quinn::ReadError::Reset(UNKNOWN_KIND))),
-            "{read:?}"
-        );
+        std::assert_matches!(read, Err(quinn::ReadError::Reset(UNKNOWN_KIND)));
         let _recv = pair.link.query(StreamKind::Status).await.unwrap();
         let kind = timeout(TIMEOUT, accepting).await.unwrap().unwrap();
         assert_eq!(kind, Some(StreamKind::Status));

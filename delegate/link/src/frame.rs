@@ -247,7 +247,7 @@ mod tests {
         }
         assert_eq!(split(&[0xff; 6], || 1), Err(FrameError::Length));
         let claims = split(&[0xff, 0xff, 0xff, 0xff, 0x7f], || 1).unwrap_err();
-        assert!(matches!(claims, FrameError::TooLarge { .. }));
+        std::assert_matches!(claims, FrameError::TooLarge { .. });
     }
 
     #[test]

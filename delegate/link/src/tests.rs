@@ -48,7 +48,7 @@ async fn unexpected_node_is_rejected() {
         .connect_node(&port.address, &expected)
         .await
         .unwrap_err();
-    assert!(matches!(error, LinkError::OtherNode(found) if found == member));
+    std::assert_matches!(error, LinkError::OtherNode(found) if found == member);
     let made = pair.node.endpoint.connect_node(&port.address, &member);
     assert_eq!(*made.await.unwrap().peer(), member);
 }
@@ -259,7 +259,7 @@ async fn dropped_stream_is_reset() {
         }
     };
     let end = timeout(TIMEOUT, end).await.unwrap();
-    assert!(matches!(end, Err(StreamError::Reset(_))), "{end:?}");
+    std::assert_matches!(end, Err(StreamError::Reset(_)));
     let stopped = timeout(TIMEOUT, stopped).await.unwrap();
     assert!(matches!(stopped, StreamError::Reset(_)), "{stopped}");
 }
@@ -478,10 +478,7 @@ async fn unread_responses_and_incomplete_requests_share_a_quota() {
     let (_, mut response, _unread) = call(1).await;
     let huge = response.frame(vec![0; 100 << 20].into());
     assert!(futures_util::FutureExt::now_or_never(huge).is_none());
-    assert!(matches!(
-        call(200 << 10).await.0,
-        Err(StreamError::Quota(_))
-    ));
+    std::assert_matches!(call(200 << 10).await.0, Err(StreamError::Quota(_)));
     assert!(call(100).await.0.is_ok(), "small calls still pass");
     drop(response);
     assert!(call(200 << 10).await.0.is_ok());

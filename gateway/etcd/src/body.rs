@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn nothing_is_read_after_an_error() {
-        assert!(matches!(all(b"\x02\0\0\0\0\0\0\0\0\0", 64)[..], [Err(_)]));
+        std::assert_matches!(all(b"\x02\0\0\0\0\0\0\0\0\0", 64)[..], [Err(_)]);
     }
 
     #[test]

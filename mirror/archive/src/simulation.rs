@@ -178,13 +178,13 @@ fn only_a_restore_of_the_end_inherits_from_a_dead_owner() {
         let mut heir = world.successor().await;
         set_clock("operator", 3_600);
         let early = heir.archive.check(heir.owner.as_ref()).await;
-        assert!(matches!(early, Err(ArchiveError::OwnerMayBeAlive(_))));
+        std::assert_matches!(early, Err(ArchiveError::OwnerMayBeAlive(_)));
         sleep(secs(60)).await;
         for claimant in [drill.owner.as_ref(), None] {
-            assert!(matches!(
+            std::assert_matches!(
                 drill.archive.check(claimant).await,
                 Err(ArchiveError::Owned(_))
-            ));
+            );
         }
         world.archive.check(heir.owner.as_ref()).await.unwrap();
         heir.start("a");

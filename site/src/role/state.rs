@@ -287,10 +287,7 @@ mod tests {
         }
         fs::remove_file(dir.path().join(FILE)).unwrap();
         fs::create_dir(dir.path().join(FILE)).unwrap();
-        assert!(matches!(
-            StateFile::open(dir.path()),
-            Err(StateError::Io(..))
-        ));
+        std::assert_matches!(StateFile::open(dir.path()), Err(StateError::Io(..)));
     }
 
     #[tokio::test]

@@ -422,17 +422,11 @@ fn home_does_not_close_an_arbiter_that_it_needs_or_cannot_reach() {
         let standby = Fault::CrashSite.inject(world, EU).await;
         sleep(world.setup.home_lease).await;
         let refusal = home.close_arbiter(GENERATION).await;
-        assert!(
-            matches!(refusal, Err(CloseError::SitesSilent(_))),
-            "{refusal:?}"
-        );
+        std::assert_matches!(refusal, Err(CloseError::SitesSilent(_)));
         drop(standby);
         let _outage = world.arbiter.crash();
         let refusal = home.close_arbiter(GENERATION).await;
-        assert!(
-            matches!(refusal, Err(CloseError::Unavailable(_))),
-            "{refusal:?}"
-        );
+        std::assert_matches!(refusal, Err(CloseError::Unavailable(_)));
         assert_eq!(home.closed_arbiter(), None);
         Ok(())
     });

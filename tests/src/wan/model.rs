@@ -237,7 +237,7 @@ mod tests {
         let expected = now + Duration::from_millis(20);
         let mut path = PathModel::new(1);
         let delivery = path.schedule(now, 100, &conditions);
-        assert!(matches!(delivery, Delivery::Once(due) if due == expected));
+        std::assert_matches!(delivery, Delivery::Once(due) if due == expected);
         assert_eq!(path.arrival(now, &conditions), expected);
     }
 

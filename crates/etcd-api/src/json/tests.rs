@@ -229,9 +229,9 @@ fn response_with_an_unknown_enum_number_is_rejected() {
     }
     .encode_to_vec();
     let error = json_of(Method::MaintenanceAlarm, &message).expect_err("99 has no name");
-    assert!(matches!(error, DecodeError::Json(_)));
+    std::assert_matches!(error, DecodeError::Json(_));
     let error = json_of(Method::MaintenanceAlarm, &[0xff]).expect_err("not a message");
-    assert!(matches!(error, DecodeError::Wire(_)));
+    std::assert_matches!(error, DecodeError::Wire(_));
 }
 
 /// 3.4.23.

@@ -284,15 +284,9 @@ async fn a_node_with_a_user_reads_the_log(etcd: &Etcd) {
     let port = PeerPort::new("http://127.0.0.1:1", None, None).unwrap();
     let without_user = Cluster::new(home.clone(), None).with_peer_port(port.clone());
     let refused = without_user.proposer(header).await.err();
-    assert!(
-        matches!(refused, Some(ProposerError::NoUser)),
-        "{refused:?}"
-    );
+    std::assert_matches!(refused, Some(ProposerError::NoUser));
     let named = cluster.with_peer_port(port).proposer(header).await.err();
-    assert!(
-        matches!(named, None | Some(ProposerError::NoAuthRevision)),
-        "{named:?}"
-    );
+    std::assert_matches!(named, None | Some(ProposerError::NoAuthRevision));
     let wrong = RemoteHome::connect(config("guessed"), &tasks).unwrap();
     assert!(wrong.follow(Revision::new(1), None).await.is_err());
     assert!(tasks.stop(TIMEOUT).await.is_clean());

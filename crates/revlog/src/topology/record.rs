@@ -520,7 +520,7 @@ mod tests {
         assert_eq!(Topology::parse(without_turn.as_bytes()).unwrap().turn, 0);
         let later = String::from_utf8_lossy(GOLDEN).replace("\"v\":1", "\"v\":2");
         let refused = Topology::parse(later.as_bytes());
-        assert!(matches!(refused, Err(TopologyError::Version(2))));
+        std::assert_matches!(refused, Err(TopologyError::Version(2)));
     }
 
     #[test]
@@ -685,6 +685,6 @@ mod tests {
             }
         }
         let long = Topology::parse(&vec![b' '; RECORD_BYTES_MAX + 1]);
-        assert!(matches!(long, Err(TopologyError::TooLong(_))));
+        std::assert_matches!(long, Err(TopologyError::TooLong(_)));
     }
 }

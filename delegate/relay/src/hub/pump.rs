@@ -551,10 +551,7 @@ mod tests {
         fixture.home.write(1);
         fixture.reaches(13).await;
         let before = fixture.relay.seek(rev(12), None).err();
-        assert!(
-            matches!(before, Some(meridian_revlog::SeekError::Before { .. })),
-            "{before:?}"
-        );
+        std::assert_matches!(before, Some(meridian_revlog::SeekError::Before { .. }));
         fixture.home.write(1);
         fixture.reaches(14).await;
     }

@@ -131,10 +131,7 @@ async fn reader_switches_from_history_to_the_window() {
     assert_eq!(take(&mut reader, 60).await, all(8..=60));
     assert_eq!(fixture.origin.requests.load(Ordering::SeqCst), 1);
     let mut reader = fixture.log.follow(rev(2), None).await.unwrap();
-    assert!(matches!(
-        next_error(&mut reader).await,
-        LogError::Compacted { .. }
-    ));
+    std::assert_matches!(next_error(&mut reader).await, LogError::Compacted { .. });
 }
 
 #[tokio::test]
@@ -183,10 +180,7 @@ async fn reader_fails_when_the_cluster_changes() {
     assert_eq!(take(&mut reader, 20).await, all(11..=20));
     fixture.relay.reset_to(ClusterId(2), at(20));
     fixture.push(2, 21..=22);
-    assert!(matches!(
-        next_error(&mut reader).await,
-        LogError::Compacted { .. }
-    ));
+    std::assert_matches!(next_error(&mut reader).await, LogError::Compacted { .. });
     assert!(reader.next().await.is_none());
 }
 

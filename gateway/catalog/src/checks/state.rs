@@ -500,14 +500,11 @@ mod tests {
         };
         let mut state = running(&check(definition), now);
         let due = now + 5 * SECOND;
-        assert!(matches!(state.next_action(due), Some(Action::Probe(_))));
+        std::assert_matches!(state.next_action(due), Some(Action::Probe(_)));
         assert_eq!(state.next_action(due + 9 * SECOND), None);
         state.finish_run(Some(Status::Passing), due + 10 * SECOND);
         assert_eq!(state.next_action(due + 14 * SECOND), None);
-        assert!(matches!(
-            state.next_action(due + 15 * SECOND),
-            Some(Action::Probe(_))
-        ));
+        std::assert_matches!(state.next_action(due + 15 * SECOND), Some(Action::Probe(_)));
     }
 
     #[test]
@@ -535,7 +532,7 @@ mod tests {
         let action = state
             .poll(&gateways, now)
             .or_else(|| state.poll(&gateways, now + SECOND));
-        assert!(matches!(action, Some(Action::Probe(_))));
+        std::assert_matches!(action, Some(Action::Probe(_)));
     }
 
     #[test]

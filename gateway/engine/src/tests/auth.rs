@@ -20,7 +20,7 @@ async fn anonymous_reads_are_forwarded_while_auth_is_enabled() {
         .admit_for(Reader::Anonymous, Level::Serializable, Revision::ZERO, None)
         .await
         .unwrap();
-    assert!(matches!(admitted, Admission::Forward));
+    std::assert_matches!(admitted, Admission::Forward);
     home.auth.store(false, Ordering::SeqCst);
     eventually("local again", || engine.mode() == Mode::Local).await;
 }
@@ -99,7 +99,7 @@ async fn node_login_opens_the_replica_to_node_readers_only() {
         let client = engine
             .admit_for(Reader::Anonymous, level, Revision::ZERO, None)
             .await;
-        assert!(matches!(client, Ok(Admission::Forward)), "{client:?}");
+        std::assert_matches!(client, Ok(Admission::Forward));
     }
     let now = engine.admit_now_for(Reader::Anonymous, &Level::Serializable, Revision::ZERO);
     assert!(now.is_none() && !engine.is_readable_by(Reader::Anonymous));
@@ -140,7 +140,7 @@ async fn node_reads_send_no_probe_that_the_home_must_reject() {
     .await;
     let probes = home.probes.load(Ordering::SeqCst);
     let read = engine.admit_for(Reader::Node, Level::Linearizable, Revision::ZERO, None);
-    assert!(matches!(read.await, Ok(Admission::Local(_))));
+    std::assert_matches!(read.await, Ok(Admission::Local(_)));
     assert_eq!(home.probes.load(Ordering::SeqCst), probes);
 }
 
@@ -153,5 +153,5 @@ async fn node_reads_are_forwarded_without_a_login() {
     let admitted = engine
         .admit_for(Reader::Node, Level::Serializable, Revision::ZERO, None)
         .await;
-    assert!(matches!(admitted, Ok(Admission::Forward)), "{admitted:?}");
+    std::assert_matches!(admitted, Ok(Admission::Forward));
 }

@@ -105,7 +105,7 @@ async fn lost_revisions_are_not_read_before_their_rollback() {
     // The new home's read index equals the replica's revision, and arrives before its epoch is announced.
     let base = home.fail_over(2, kept);
     let admission = engine.admit_for(Reader::Anonymous, Level::Linearizable, kept, None);
-    assert!(matches!(admission.await, Ok(Admission::Forward)));
+    std::assert_matches!(admission.await, Ok(Admission::Forward));
 
     // No other task runs before these reads.
     announce_epoch(&engine, 2, base);
@@ -362,10 +362,10 @@ async fn lost_position_fails_and_unknown_epoch_waits() {
     let lost = home.commit(&[("a", "lost")]);
     wait_for_revision(&engine, lost).await;
     let soon = Some(Instant::now() + Duration::from_millis(20));
-    assert!(matches!(
+    std::assert_matches!(
         engine.check_position(at(2, lost), soon).await,
         Err(AdmitError::EpochUnknown { .. })
-    ));
+    );
     let base = home.fail_over(2, kept);
     let waiting = engine.check_position(at(2, base), None);
     let (result, ()) = tokio::join!(waiting, async { announce_epoch(&engine, 2, base) });

@@ -59,15 +59,12 @@ async fn unreachable_home_fails_only_reads_that_need_it() {
             .await
             .is_ok()
     );
-    assert!(matches!(
+    std::assert_matches!(
         read(&engine, Level::Linearizable).await,
         Err(AdmitError::Home(_))
-    ));
-    let stale = read(&engine, Level::Bounded(Duration::ZERO)).await;
-    assert!(
-        matches!(stale, Err(AdmitError::TooStale { .. })),
-        "{stale:?}"
     );
+    let stale = read(&engine, Level::Bounded(Duration::ZERO)).await;
+    std::assert_matches!(stale, Err(AdmitError::TooStale { .. }));
     let soon = Some(Instant::now() + Duration::from_millis(20));
     let short = engine
         .admit_for(
@@ -77,10 +74,7 @@ async fn unreachable_home_fails_only_reads_that_need_it() {
             soon,
         )
         .await;
-    assert!(
-        matches!(short, Err(AdmitError::NotReached { .. })),
-        "{short:?}"
-    );
+    std::assert_matches!(short, Err(AdmitError::NotReached { .. }));
     home.set_up(true);
     let written = home.commit(&[("a", "2")]);
     assert!(read(&engine, Level::Linearizable).await.unwrap() >= written);

@@ -179,7 +179,7 @@ async fn replica_is_rebuilt_when_the_cluster_id_changes() {
     }
     eventually("applied", || engine.revision() == rev(21)).await;
     let stream = watch_from(&engine, 0).await;
-    assert!(matches!(next_delivery(&stream).await[0].kind, Created(..)));
+    std::assert_matches!(next_delivery(&stream).await[0].kind, Created(..));
     home.replace();
     eventually("rebuilt", || {
         engine.mode() == Mode::Local && engine.header().cluster_id == 8
@@ -260,7 +260,7 @@ async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
     {
         stream.next(&mut received).await;
     }
-    assert!(matches!(
+    std::assert_matches!(
         received[..],
         [
             ..,
@@ -273,7 +273,7 @@ async fn canceled_remote_watch_sends_nothing_to_a_reused_id() {
                 ..
             }
         ]
-    ));
+    );
     home.commit(&[("a", "new")]);
     assert_eq!(events(&stream, 1).await, ["a@302"]);
 }
@@ -376,9 +376,7 @@ async fn watch_whose_history_exceeds_the_limits_is_canceled() {
             ..
         }) = next_delivery(&stream).await.pop()
         {
-            assert!(
-                matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes"))
-            );
+            std::assert_matches!(reason, Cancellation::Failed(text) if text.contains("response_bytes"));
             return;
         }
     }

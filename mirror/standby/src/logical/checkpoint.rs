@@ -168,7 +168,7 @@ mod tests {
     fn newer_format_is_distinguished_from_garbage() {
         assert_eq!(parse("{\"format\":2}"), Err(CheckpointError::Format(2)));
         for json in ["", "{}", "[1]", "{\"format\":1}"] {
-            assert!(matches!(parse(json), Err(CheckpointError::Unreadable(_))));
+            std::assert_matches!(parse(json), Err(CheckpointError::Unreadable(_)));
         }
     }
 

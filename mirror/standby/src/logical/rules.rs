@@ -243,11 +243,11 @@ mod tests {
     #[test]
     fn invalid_rules_are_rejected() {
         let shared = rules(&[("a/", Some("x/")), ("a/b/", Some("y/"))], &[]);
-        assert!(matches!(shared, Err(RulesError::Overlap(..))), "{shared:?}");
+        std::assert_matches!(shared, Err(RulesError::Overlap(..)));
         let shared = rules(&[("a/", Some("x/")), ("b/", Some("x/y/"))], &[]);
-        assert!(matches!(shared, Err(RulesError::TargetOverlap(..))));
+        std::assert_matches!(shared, Err(RulesError::TargetOverlap(..)));
         let reserved = rules(&[("a/", Some("meridian/v1/mirror/"))], &[]);
-        assert!(matches!(reserved, Err(RulesError::Reserved(_))));
+        std::assert_matches!(reserved, Err(RulesError::Reserved(_)));
         assert_eq!(rules(&[], &[]), Err(RulesError::None));
         let long = "p".repeat(RULES_BYTES_MAX);
         assert_eq!(rules(&[(&long, None)], &[]), Err(RulesError::TooMany));

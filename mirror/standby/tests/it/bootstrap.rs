@@ -162,15 +162,15 @@ async fn standby_passes_the_check_until_it_differs() {
                 .unwrap_err()
         };
         standby.put("/registry/pods/1", "foreign").await;
-        assert!(matches!(error().await, CheckError::Ahead { .. }));
+        std::assert_matches!(error().await, CheckError::Ahead { .. });
         home.put("/registry/pods/1", "original").await;
         let message = error().await.to_string();
         assert!(message.contains("foreign") && message.contains("original"));
         standby.put("extra", "v").await;
         home.put("/registry/pods/3", "v").await;
-        assert!(matches!(error().await, CheckError::Count { .. }));
+        std::assert_matches!(error().await, CheckError::Count { .. });
         home.compact(home.put("a", "b").await, true).await.unwrap();
-        assert!(matches!(error().await, CheckError::Compacted { .. }));
+        std::assert_matches!(error().await, CheckError::Compacted { .. });
     }
 }
 
@@ -245,14 +245,14 @@ async fn existing_files_and_concurrent_runs_are_refused() {
     let (home, standby, options) = setup(newest(), 1).await;
     let error = async || bootstrap(&options, &home).await.unwrap_err();
     fs::create_dir(standby.data_dir(0)).unwrap();
-    assert!(matches!(error().await, BootstrapError::Exists(_)));
+    std::assert_matches!(error().await, BootstrapError::Exists(_));
     fs::remove_dir(standby.data_dir(0)).unwrap();
     fs::write(&options.file, "foreign").unwrap();
-    assert!(matches!(error().await, BootstrapError::Foreign(_)));
+    std::assert_matches!(error().await, BootstrapError::Foreign(_));
     assert_eq!(fs::read(&options.file).unwrap(), b"foreign");
     fs::remove_file(&options.file).unwrap();
     let _locked = options.clone().plan(&home).await.unwrap();
-    assert!(matches!(error().await, BootstrapError::Busy(_)));
+    std::assert_matches!(error().await, BootstrapError::Busy(_));
 }
 
 #[tokio::test]

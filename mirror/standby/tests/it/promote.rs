@@ -146,10 +146,7 @@ async fn promotion_restores_ttls_and_keeps_keys_attached() {
                 .all(|step| events.iter().any(|event| event.step == *step))
         );
         let again = run(&standby).await;
-        assert!(
-            matches!(again, Err(PromoteError::AlreadyPromoted)),
-            "{again:?}"
-        );
+        std::assert_matches!(again, Err(PromoteError::AlreadyPromoted));
         assert_promoted(&standby).await;
         // A mirror refuses the promoted cluster.
         let tasks = TaskGroup::root("mirror");

@@ -139,7 +139,7 @@ async fn cache_and_standby_follow_any_sequence_of_changes() {
     changed_users.passwords.insert("root".into(), String::new());
     (version.enabled, changed_users.inventory.enabled) = (true, true);
     let result = copy.copy((version, &changed_users), || true).await;
-    assert!(matches!(result, Err(UsersError::LocksOut)), "{result:?}");
+    std::assert_matches!(result, Err(UsersError::LocksOut));
     assert!(stored(&standby).await.1.passwords["root"] == users.passwords["root"]);
 }
 

@@ -125,7 +125,7 @@ async fn every_corruption_is_reported() {
     assert!(report.is_different() && !report.is_proven(), "{report:?}");
     assert_eq!(report.counts.keys, 6, "{report:#?}");
     let faults = |key| only_fault(&report.differences, key);
-    assert!(matches!(
+    std::assert_matches!(
         faults("/byte"),
         Fault::Value {
             first_at: 3,
@@ -133,15 +133,15 @@ async fn every_corruption_is_reported() {
             standby_byte: Some(b'X'),
             ..
         }
-    ));
+    );
     let [home, standby] = LEASES;
     assert_eq!(faults("/lease"), Fault::Lease { home, standby });
     let home = 3;
     let standby = 2;
     assert_eq!(faults("/version"), Fault::Version { home, standby });
-    assert!(matches!(faults("/other-name"), Fault::Missing { .. }));
-    assert!(matches!(faults("/wrong-name"), Fault::Extra { .. }));
-    assert!(matches!(faults("/two/missing"), Fault::Missing { .. }));
+    std::assert_matches!(faults("/other-name"), Fault::Missing { .. });
+    std::assert_matches!(faults("/wrong-name"), Fault::Extra { .. });
+    std::assert_matches!(faults("/two/missing"), Fault::Missing { .. });
     pair.stop().await;
 }
 
@@ -313,7 +313,7 @@ async fn logical_copy_is_compared_at_its_checkpoint() {
     copy(&standby, at, "following", wrong).await;
     let report = verify().await.unwrap();
     let faults: Vec<&Fault> = report.differences.iter().flat_map(|d| &d.faults).collect();
-    assert!(matches!(
+    std::assert_matches!(
         faults.as_slice(),
         [
             Fault::Value { first_at: 2, .. },
@@ -323,7 +323,7 @@ async fn logical_copy_is_compared_at_its_checkpoint() {
             },
             Fault::Extra { .. }
         ]
-    ));
+    );
     assert_eq!(
         report.differences[0].standby_key.as_deref(),
         Some("/copy/1")

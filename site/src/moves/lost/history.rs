@@ -433,7 +433,7 @@ mod tests {
         let mut end = start.clone().seek_end().await.unwrap();
         end.append(&cluster, last, 1).await.unwrap();
         let full = end.append(&cluster, last, 1).await;
-        assert!(matches!(full, Err(LostTailError::TooLarge(_))), "{full:?}");
+        std::assert_matches!(full, Err(LostTailError::TooLarge(_)));
         let torn = std::fs::read_to_string(&start.path).unwrap() + "{\"revis";
         std::fs::write(&start.path, torn).unwrap();
         assert_eq!(read(&start).await.len(), 1);

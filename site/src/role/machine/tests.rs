@@ -158,13 +158,13 @@ fn restarted_successor_queries_peers_before_taking_over() {
     assert_eq!(site.apply(Event::PeersQueried), [Command::StopMirror]);
     assert_eq!(site.apply(Event::MirrorStopped), [Command::Read]);
     let takes = site.apply(read());
-    assert!(matches!(
+    std::assert_matches!(
         &takes[..],
         [Command::Write {
             takes_over: true,
             ..
         }]
-    ));
+    );
 }
 
 #[test]

@@ -264,7 +264,7 @@ fn avoided_udp_is_a_last_resort_and_never_a_better_path() {
     let current = Some(Path::Tcp);
     let run = Machine::new(Service::Hub).script(Goal::Link { current, udp }, []);
     assert!(run.started.is_empty());
-    assert!(matches!(run.outcome, Outcome::NoBetterPath));
+    std::assert_matches!(run.outcome, Outcome::NoBetterPath);
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn connection_on_the_current_path_is_not_a_better_path() {
     };
     let run = Machine::with_balancer(Service::Hub).script(link(Some(Path::Sibling)), responses());
     assert!(run.times_of(OVER_TCP).is_empty());
-    assert!(matches!(run.outcome, Outcome::NoBetterPath));
+    std::assert_matches!(run.outcome, Outcome::NoBetterPath);
     let run = Machine::with_balancer(Service::Hub).script(link(Some(detour())), responses());
     assert_eq!(run.path(), Some(Path::Sibling));
 }

@@ -156,7 +156,7 @@ async fn compacted_range_reports_the_compaction_revision() {
     let range = KeyRange::from_wire(b"a", b"b");
     let followed = fixture.home.watch_range(range, Revision::new(5)).await;
     let error = followed.map(drop).unwrap_err();
-    assert!(matches!(error, WatchError::Compacted { compacted } if compacted.get() == 6));
+    std::assert_matches!(error, WatchError::Compacted { compacted } if compacted.get() == 6);
 }
 
 /// Keepalive streams share the hub's connection to etcd with the calls of all nodes. So the hub reads etcd's responses even if the

@@ -305,10 +305,7 @@ async fn every_request_is_authorized() {
         offset: 0,
     };
     let refused = download(&client, Some(resume)).await.err();
-    assert!(
-        matches!(refused, Some(SpoolError::Rejected(_))),
-        "{refused:?}"
-    );
+    std::assert_matches!(refused, Some(SpoolError::Rejected(_)));
     let mut credentials = MetadataMap::new();
     credentials.insert("token", "root.1".parse().unwrap());
     let admitted = client.download(Some(resume), &credentials).await.unwrap();
@@ -322,10 +319,7 @@ async fn outage_during_authorization_is_retryable() {
     fixture.home.is_down.store(true, Ordering::SeqCst);
     let (client, _tasks) = fixture.client();
     let error = download(&client, None).await.err();
-    assert!(
-        matches!(error, Some(SpoolError::Interrupted(_))),
-        "{error:?}"
-    );
+    std::assert_matches!(error, Some(SpoolError::Interrupted(_)));
 }
 
 #[tokio::test]

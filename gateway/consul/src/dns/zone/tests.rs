@@ -367,10 +367,7 @@ fn prepared_query_answers_use_the_querys_order_and_ttl() {
         .edns
         .as_ref()
         .and_then(|edns| edns.option(EdnsCode::Subnet));
-    assert!(
-        matches!(echoed, Some(EdnsOption::Subnet(subnet)) if subnet.scope_prefix() == 32),
-        "{echoed:?}"
-    );
+    std::assert_matches!(echoed, Some(EdnsOption::Subnet(subnet)) if subnet.scope_prefix() == 32);
     // The answer for a service is the same for every subnet.
     let reply = resolve(
         &zone,
@@ -383,10 +380,7 @@ fn prepared_query_answers_use_the_querys_order_and_ttl() {
         .edns
         .as_ref()
         .and_then(|edns| edns.option(EdnsCode::Subnet));
-    assert!(
-        matches!(echoed, Some(EdnsOption::Subnet(subnet)) if subnet.scope_prefix() == 0),
-        "{echoed:?}"
-    );
+    std::assert_matches!(echoed, Some(EdnsOption::Subnet(subnet)) if subnet.scope_prefix() == 0);
     assert_eq!(reply.answers[0].ttl, 5);
 }
 
@@ -414,10 +408,7 @@ fn stale_region_sets_an_extended_error() {
         .edns
         .as_ref()
         .and_then(|edns| edns.option(EdnsCode::Unknown(15)));
-    assert!(
-        matches!(option, Some(EdnsOption::Unknown(15, data)) if data.starts_with(&[0, 3])),
-        "{option:?}"
-    );
+    std::assert_matches!(option, Some(EdnsOption::Unknown(15, data)) if data.starts_with(&[0, 3]));
 }
 
 #[test]

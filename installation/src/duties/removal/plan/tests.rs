@@ -308,8 +308,5 @@ fn thief_cannot_prevent_its_removal_through_the_arbiter() {
     steps(&mut retired, None);
     steps(&mut retired, silent(&[]));
     remove_member(&mut retired);
-    assert!(matches!(
-        end(&mut retired, failure()),
-        Err(Refusal::Unavailable(_))
-    ));
+    std::assert_matches!(end(&mut retired, failure()), Err(Refusal::Unavailable(_)));
 }

@@ -321,7 +321,7 @@ fn gateway_that_never_ends_its_turn_delays_the_others_only_for_a_while() {
             }
             reports.grant(hub, at).is_ok()
         });
-        assert!(matches!(waited, Some(600..610)), "{waited:?}");
+        std::assert_matches!(waited, Some(600..610));
     }
 }
 
@@ -360,7 +360,7 @@ fn home_does_not_return_to_settings_that_were_taken_back() {
     };
     let now = Instant::now();
     let (_, next) = Planner::new(now).next(&facts, now);
-    assert!(matches!(next, Next::Do(Step::BeginRestart(_))), "{next:?}");
+    std::assert_matches!(next, Next::Do(Step::BeginRestart(_)));
 }
 
 #[test]
@@ -424,7 +424,7 @@ fn hub_asks_for_no_turn_during_a_pause_or_with_a_password_that_etcd_lacks() {
         assert!(planner.may_ask_for_turn(&facts));
         let (progress, next) = planner.next(&facts, now);
         assert_eq!(progress, RolloutProgress::Waiting(expected.to_string()));
-        assert!(matches!(next, Next::Wait(_)), "{next:?}");
+        std::assert_matches!(next, Next::Wait(_));
     }
 }
 
