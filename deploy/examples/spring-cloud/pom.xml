@@ -12,6 +12,18 @@
   <properties>
     <java.version>25</java.version>
   </properties>
+  <!-- Without this, Alibaba's starters bring older modules of Spring Cloud, which refuse this Spring Boot. -->
+  <dependencyManagement>
+    <dependencies>
+      <dependency>
+        <groupId>org.springframework.cloud</groupId>
+        <artifactId>spring-cloud-dependencies</artifactId>
+        <version>2026.0.1</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+    </dependencies>
+  </dependencyManagement>
   <dependencies>
     <dependency>
       <groupId>org.springframework.boot</groupId>
@@ -20,7 +32,6 @@
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-loadbalancer</artifactId>
-      <version>5.1.1</version>
     </dependency>
     <dependency>
       <groupId>com.alibaba.cloud</groupId>
