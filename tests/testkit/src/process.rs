@@ -84,7 +84,8 @@ impl Process {
         let stats =
             threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
         let mut states = stats.filter_map(|stat| stat.rsplit_once(") ")?.1.chars().next());
-        Ok(states.any(|state| !matches!(state, 'T' | 'Z' | 'X')))
+        // A stopped thread has the state `t` instead of `T` while strace is attached, as it is to imitate a slow disk.
+        Ok(states.any(|state| !matches!(state, 'T' | 't' | 'Z' | 'X')))
     }
 
     /// Returns the exit status, or `None` while the process runs.
