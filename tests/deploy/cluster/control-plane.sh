@@ -9,5 +9,6 @@ start_control_plane() {
     until curl -fs --cacert ../admin.crt https://127.0.0.1:6443/readyz >/dev/null; do sleep 1; done
     local options=(--kubeconfig kubeconfig --leader-elect=false --secure-port 0)
     kube-controller-manager "${options[@]}" --root-ca-file ../admin.crt &>controller-manager.out &
-    kube-scheduler "${options[@]}" &>scheduler.out &
+    # The scheduler can miss that a pod's claim has been bound, and by default retries such a pod only after five minutes.
+    kube-scheduler "${options[@]}" --pod-max-in-unschedulable-pods-duration 10s &>scheduler.out &
 }
