@@ -274,7 +274,7 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
     }
     if role == Role::Site {
         steps.push(format!(
-            "Give the clients that it has certified new `{}`, and replace the reusable tokens.",
+            "The client certificates that it has issued are revoked. Create new ones with `{}`, and create new reusable tokens.",
             Advice::Credentials(&"NAME")
         ));
         steps.push(format!(
