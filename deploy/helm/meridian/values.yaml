@@ -27,8 +27,8 @@ joinSecret: ""
 #   sa: {gateways: true, hosts: []}     # the names that their clients use. Default: those of this release's Service
 invite: {}
 
-# Any name, such as today's date. If no pod has data, the site restores settings.archive, once for each name.
-# A name is also used up if the site has data, or if an installation still writes to the archive.
+# A label of your choice for one attempt to restore the archive in settings.archive, such as attempt-1.
+# Nothing is restored if the site has data, or if an installation still writes to the archive. To try again, change the label.
 restore: ""
 
 # The keys of docs/reference/configuration.md, nested. Those of one region go under regions.NAME.

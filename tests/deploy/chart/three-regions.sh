@@ -121,8 +121,9 @@ change_settings() {
 }
 
 upgrade_regions() {
-    for region in ap eu us; do
-        region=$region tag=next documented Upgrade
+    cp "$chart" meridian-next.tgz
+    for region in eu us ap; do
+        region=$region version=next documented Upgrade
         wait_until_protected
     done
 }
