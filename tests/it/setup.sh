@@ -64,7 +64,6 @@ systemctl() {
 }
 sudo() { sudo_on_machine "$@"; }
 sudo_on_machine() {
-    [ "$1" != -u ] || shift 2
     case "$1 $2" in
     'meridian token') "$@" | grep -o '[a-z]*:[a-z]*:.*' >>tokens ;;
     'meridian join')
