@@ -121,3 +121,18 @@ prints ReadWritePaths inside meridian config set archive.url=file:///opt/backup
 prints "systemd deletes" inside meridian config set archive.url=file:///var/tmp --dry-run
 inside meridian config set archive.url=file:///mnt/backup
 eventually prints "keys equal the home's" inside meridian status --details
+
+step "the package, a token in meridian.env and a start are enough"
+remove_package
+purge_package
+install_as_new_user
+# A machine that joins through the service takes the address of its default route.
+ip link add outside up type bridge
+ip address add 192.0.2.1/24 dev outside
+ip address add 192.0.2.2/24 dev outside
+ip route add default via 192.0.2.254 src 192.0.2.1
+meridian init --region us --name hub --dir hub --address 192.0.2.2 --admin-port 29379 >/dev/null
+meridian run --dir hub &>hub.log &
+echo "MERIDIAN_TOKEN=$(meridian token --dir hub --gateway sa --reusable | grep -o 'gateway:sa:.*')" >root/etc/meridian/meridian.env
+inside systemctl start meridian
+eventually prints 'sa/.* gateway +192.0.2.1 .* ready' inside meridian status

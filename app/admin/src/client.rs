@@ -186,13 +186,15 @@ pub struct NodeDir {
 }
 
 impl NodeDir {
+    /// Returns the directory that `meridian init` or `join` sets up, which need not exist.
+    pub fn installed(&self) -> &Path {
+        self.dir.as_deref().unwrap_or(DEFAULT_DIR.as_ref())
+    }
+
     /// Returns the node's configuration file, which need not exist.
     pub fn config(&self) -> PathBuf {
-        let [installed, packaged] = [
-            self.dir.as_deref().unwrap_or(DEFAULT_DIR.as_ref()),
-            "/etc/meridian".as_ref(),
-        ]
-        .map(|dir| dir.join("meridian.toml"));
+        let [installed, packaged] =
+            [self.installed(), "/etc/meridian".as_ref()].map(|dir| dir.join("meridian.toml"));
         let is_absent = self.dir.is_none() && matches!(installed.try_exists(), Ok(false));
         if is_absent && packaged.exists() {
             packaged

@@ -41,7 +41,7 @@ pub(crate) enum Format {
 #[derive(clap::Args)]
 pub(crate) struct NodeFile {
     #[command(flatten)]
-    dir: NodeDir,
+    pub(crate) dir: NodeDir,
     /// Configuration file of a gateway or mirror, instead of --dir
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,

@@ -68,17 +68,17 @@ fn describe(arg: Arg) -> Arg {
 }
 
 pub(crate) fn execute(options: &Options) -> Result<Exit> {
-    let file = options.node.path();
-    let dry_run = options.start.is_dry_run();
     if let Some(token) = options.start.token() {
-        let dir = file.parent().context("--dir is not a directory")?;
-        match options.start.prepare(dir, token)? {
+        // The package's file in /etc/meridian is for a machine without an installation, so a token never selects that file.
+        match options.start.prepare(options.node.dir.installed(), token)? {
             Prepared::Resumes => {}
             // The wait for a hub has taken over the signals, and only a new process gets their defaults back.
             Prepared::HasJoined => return End::Restart.finish(),
             Prepared::Stopped => return Ok(Exit::Success),
         }
     }
+    let file = options.node.path();
+    let dry_run = options.start.is_dry_run();
     let installation = if dry_run {
         None
     } else {
