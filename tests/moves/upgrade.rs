@@ -50,7 +50,12 @@ async fn upgrade_loses_no_write() -> Result<()> {
 }
 
 fn previous_etcd() -> Result<&'static Release> {
-    let minor = Release::newest()?.version.1 - 1;
+    older_etcd(1)
+}
+
+/// Returns the release that is `distance` minor versions older than the newest.
+fn older_etcd(distance: u32) -> Result<&'static Release> {
+    let minor = Release::newest()?.version.1 - distance;
     let found = Release::installed()?
         .iter()
         .find(|release| release.version.1 == minor);
@@ -74,6 +79,43 @@ async fn etcd_is_upgraded_member_by_member_under_load() -> Result<()> {
     let sites = &mut Installation::launch(&plan, Vec::new()).await?;
     let result = upgrade_etcd(sites).await;
     sites.explain(result)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_does_not_skip_a_minor_version_of_etcd() -> Result<()> {
+    let Some(oldest) = prerequisite::require("two older releases of etcd", older_etcd(2))? else {
+        return Ok(());
+    };
+    let _permits = all_permits().await;
+    let mut plan = Plan::new(&[Group::site("us", 1)]);
+    plan.initial_etcd = Some(oldest);
+    let mut sites = Installation::launch(&plan, Vec::new()).await?;
+    sites.fully_ready().await?;
+    let machine = sites.machine_mut("us/us-1");
+    let mut revision = machine.write("key", "first").await?;
+
+    let restart_with = async |machine: &mut Machine, release| {
+        machine.process.terminate()?;
+        machine.process.wait_stopped().await?;
+        machine.install_etcd(release)?;
+        machine.start()
+    };
+    restart_with(machine, Release::newest()?).await?;
+    poll("the node refuses the newest etcd", || async {
+        ensure!(machine.log().contains("cannot be replaced by"));
+        Ok(())
+    })
+    .await?;
+
+    // The former etcd can still use the data, and the upgrade works in two steps.
+    for release in [oldest, previous_etcd()?, Release::newest()?] {
+        restart_with(machine, release).await?;
+        machine.process.fully_ready().await?;
+        let next = machine.write("key", "again").await?;
+        ensure!(next > revision, "{} has lost the data", release.version);
+        revision = next;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

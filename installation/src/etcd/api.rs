@@ -149,3 +149,8 @@ pub(crate) fn client_address(member: &MemberInfo) -> Option<HostPort> {
 pub(crate) fn minor(version: &str) -> Option<u32> {
     version.strip_prefix("3.")?.split('.').next()?.parse().ok()
 }
+
+/// Returns the message for an upgrade of etcd that skips a minor version, or that goes back.
+pub(crate) fn unsupported_upgrade(from: &str, to: &str) -> String {
+    format!("etcd {from} cannot be replaced by {to}. Install the same or the next minor version")
+}

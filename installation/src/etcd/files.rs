@@ -6,7 +6,7 @@
 //!
 //! | name | contents |
 //! |---|---|
-//! | `data` | etcd's data directory. Its file `generation` names the cluster that it belongs to |
+//! | `data` | etcd's data directory. Its file `generation` names the cluster that it belongs to, and `etcd-version` the newest etcd that has run on it |
 //! | `next`, `next-saved`, `next-recovered` | a complete replacement for `data`. The name says where the old `data` goes |
 //! | `previous` | the last `data` that was replaced |
 //! | `before-recovery` | the `data` from whose database the last recovery has created a cluster |

@@ -36,7 +36,7 @@ use tokio::{
 };
 
 use super::{
-    api::{Client, Etcd, Exit, Process, Start, minor},
+    api::{Client, Etcd, Exit, Process, Start, minor, unsupported_upgrade},
     client::Connection,
     config::{Access, GRPC_SOCKET, Kind, Launch},
     files::{DATA, DATABASE},
@@ -49,6 +49,8 @@ const INSTALL: &str = "Install Meridian's package, which contains etcd. Or insta
 
 /// The first argument with which the node's own program starts etcd. See [`exec_if_child`].
 const CHILD: &str = "exec-child";
+/// The file in a data directory with the newest version of etcd that has been started there.
+const NEWEST_VERSION: &str = "etcd-version";
 const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// How much of the log's end is searched for the fatal message. This is enough for a Go panic with all its goroutines.
@@ -307,7 +309,9 @@ impl Etcd for StockEtcd {
             Kind::Arbiter => self.proxy.as_deref(),
             Kind::Site => None,
         };
-        let child = ChildProcess::spawn(launch, self.prepared(launch)?, &flags, proxy);
+        let prepared = self.prepared(launch)?;
+        admit_version(&member_dir(launch).join(DATA), &prepared.binary.version)?;
+        let child = ChildProcess::spawn(launch, prepared, &flags, proxy);
         Ok(Box::new(child.with_context(|| {
             format!("cannot start etcd in {}", member_dir(launch).display())
         })?))
@@ -342,6 +346,31 @@ impl Etcd for StockEtcd {
     fn connect(&self, access: &Access, address: &HostPort) -> Result<Box<dyn Client>> {
         Ok(Box::new(Connection::open(access, address, &self.tasks)?))
     }
+}
+
+/// Fails if running etcd `version` in the data directory `data` would skip a minor version. Otherwise records the version.
+///
+/// etcd supports no such upgrade, but starts anyway, and then makes the data unusable for the former version. etcd itself
+/// refuses a version that is too old.
+fn admit_version(data: &Path, version: &str) -> Result<()> {
+    let file = data.join(NEWEST_VERSION);
+    if data.join(DATABASE).exists()
+        && let Ok(former) = LocalDisk.read_text(&file)
+        && let Some((from, to)) = minor(&former).zip(minor(version))
+    {
+        ensure!(to <= from + 1, unsupported_upgrade(&former, version));
+        // An older etcd must not lower the record, because returning to the former version would then count as a skip.
+        if to <= from {
+            return Ok(());
+        }
+    }
+    // A full disk must not keep the member from starting, so an error here only costs the next check.
+    let written =
+        (LocalDisk.create_dir(data)).and_then(|()| LocalDisk.update(&file, version.as_bytes()));
+    if let Err(error) = written {
+        tracing::warn!(%error, file = %file.display(), "cannot record the version of etcd");
+    }
+    Ok(())
 }
 
 /// Whether etcd could listen on a Unix socket in `dir`.

@@ -29,7 +29,7 @@ use super::hand_over::HandOvers;
 use crate::duties::Next;
 use crate::etcd::{
     Kind, Launch, MemberConfig,
-    api::{Exit, STOP_TIMEOUT, Status, View, client_address, minor},
+    api::{Exit, STOP_TIMEOUT, Status, View, client_address, minor, unsupported_upgrade},
     files::{Contents, Origin},
     split_name,
 };
@@ -589,9 +589,7 @@ fn restart_for(Upgrade { from, to, members }: &Upgrade, view: &View) -> Next<Ste
         .zip(minor(from))
         .and_then(|(to, from)| to.checked_sub(from));
     if distance.is_none_or(|distance| distance > 1) {
-        return Next::Wait(format!(
-            "etcd {from} cannot be replaced by {to}. Install the same or the next minor version"
-        ));
+        return Next::Wait(unsupported_upgrade(from, to));
     }
     let is_ready = |member: &MemberInfo| {
         members.get(&member.id).is_some_and(|status| {
@@ -600,7 +598,7 @@ fn restart_for(Upgrade { from, to, members }: &Upgrade, view: &View) -> Next<Ste
     };
     match view.members.iter().find(|member| !is_ready(member)) {
         Some(MemberInfo { name, .. }) => Next::Wait(format!(
-            "the upgrade to etcd {to} waits for member {name}, which is down or comes first"
+            "the upgrade to etcd {to} waits for member {name}, which must work, and may have to get that version first"
         )),
         None => Next::Do(Step::Stop(RESTART_TIMEOUT)),
     }
