@@ -549,6 +549,11 @@ impl Driver {
         self.witnesses(|report| Some(f64::from(report.slow_sync_ms?) / 1e3))
     }
 
+    /// On a hub, the releases of Meridian that the witnesses report, by `region/name`.
+    pub fn witness_versions(&self) -> BTreeMap<String, String> {
+        self.witnesses(|report| Some(report.version.clone()).filter(|version| !version.is_empty()))
+    }
+
     fn witnesses<T>(&self, read: impl Fn(&MachineReport) -> Option<T>) -> BTreeMap<String, T> {
         self.with_reports(|reports, at| {
             let witnesses = at

@@ -1,6 +1,6 @@
 //! The status documents of all nodes, as one node has collected them. Those nodes may be compromised.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use meridian_relay::NodeDocument;
 use meridian_site::{RecordStatus, SiteStatus};
@@ -216,6 +216,14 @@ impl Observation {
     pub(crate) fn is_unready_witness(&self, name: &str) -> bool {
         let mut reported = self.trusted().flat_map(|hub| &hub.status.unready_witnesses);
         reported.any(|witness| witness == name)
+    }
+
+    /// Returns the name and the release of each witness that has reported to a hub.
+    pub(crate) fn witness_versions(&self) -> BTreeMap<&str, &str> {
+        let reported = self.trusted().flat_map(|hub| &hub.status.witness_versions);
+        reported
+            .map(|(name, version)| (name.as_str(), version.as_str()))
+            .collect()
     }
 
     fn witness_runs(&self, witness: &ListedMachine) -> Option<bool> {

@@ -76,6 +76,8 @@ pub struct NodeStatus {
     pub unready_witnesses: Vec<String>,
     /// Those witnesses whose disk is slow, with their seconds per `fsync`.
     pub slow_witnesses: BTreeMap<String, f64>,
+    /// The release of Meridian on each of those witnesses.
+    pub witness_versions: BTreeMap<String, String>,
     /// The usual duration of an `fsync` on the disk of the node's etcd members, if it has any.
     pub disk_sync_seconds: Option<f64>,
     /// Whether that delays etcd's writes noticeably.

@@ -259,6 +259,11 @@ impl Components {
                 .iter()
                 .flat_map(|driver| driver.slow_witnesses())
                 .collect(),
+            witness_versions: self
+                .driver
+                .iter()
+                .flat_map(|driver| driver.witness_versions())
+                .collect(),
             is_recovering: self
                 .driver
                 .as_ref()

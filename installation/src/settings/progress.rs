@@ -13,6 +13,7 @@ use crate::keys::PublicKey;
 /// reports in one reply.
 const REASON_BYTES_MAX: usize = 1_000;
 const OVERRIDE_BYTES_MAX: usize = 1_500;
+const VERSION_BYTES_MAX: usize = 32;
 
 /// How far a machine is with the current settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +60,9 @@ pub(crate) enum TurnRefusal {
 /// What a machine reports to every hub.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MachineReport {
+    /// The machine's release of Meridian.
+    #[serde(default)]
+    pub(crate) version: String,
     /// The settings that `progress` refers to.
     pub(crate) digest: Digest,
     pub(crate) progress: RolloutProgress,
@@ -84,6 +88,8 @@ impl MachineReport {
         {
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         }
+        let version = &mut self.version;
+        version.truncate(version.floor_char_boundary(VERSION_BYTES_MAX));
         let mut bytes = 0;
         self.overrides.retain(|key, value| {
             bytes += key.len() + value.len();

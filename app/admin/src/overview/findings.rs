@@ -69,9 +69,15 @@ pub(super) fn of_nodes(
             .map(|finding| finding.clone().about(name))
     }));
 
+    let witnesses = observation.witness_versions().into_iter();
     let versions = observation
         .responding()
-        .map(|node| (&*node.status.version, &*node.name));
+        .map(|node| (&*node.status.version, &*node.name))
+        .chain(
+            witnesses
+                .take(FINDINGS_MAX)
+                .map(|(name, version)| (version, name)),
+        );
     all.extend(compare(Check::Versions, versions, |nodes_by_version| {
         Problem::VersionsDiffer { nodes_by_version }
     }));

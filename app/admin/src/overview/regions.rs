@@ -310,6 +310,7 @@ fn unobserved_node(
         None => (Level::Unknown, "no status"),
     };
     let is_hub = machine.role == MachineRole::Site;
+    let versions = installation.observation.witness_versions();
     let role = match machine.role {
         MachineRole::Site => "hub, gateway",
         MachineRole::Witness => "witness",
@@ -325,7 +326,7 @@ fn unobserved_node(
         role: role.to_owned() + if machine.in_arbiter { ", arbiter" } else { "" },
         level,
         state: state.to_owned(),
-        version: None,
+        version: versions.get(&*machine.name).map(ToString::to_string),
         revision: None,
         staleness_ms: None,
         connections: None,

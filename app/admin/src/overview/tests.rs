@@ -677,7 +677,7 @@ fn a_partitioned_node_does_not_report_that_the_home_is_down() {
 
 #[test]
 fn differences_between_nodes_are_reported_under_their_check() {
-    let faults: [(Fault, Option<Check>); 6] = [
+    let faults: [(Fault, Option<Check>); 7] = [
         (|hubs| hubs.node(EU).host.time_ms += 2_500, None),
         (
             |hubs| hubs.node(EU).host.time_ms += 4_000,
@@ -689,6 +689,10 @@ fn differences_between_nodes_are_reported_under_their_check() {
         ),
         (
             |hubs| hubs.node(EU).version = "0.0.1".into(),
+            Some(Check::Versions),
+        ),
+        (
+            |hubs| hubs.node(EU).witness_versions = [("sa/w".into(), "0.0.1".into())].into(),
             Some(Check::Versions),
         ),
         (

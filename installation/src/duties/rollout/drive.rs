@@ -243,6 +243,7 @@ impl Rollout {
 
     fn report(&self, progress: RolloutProgress, facts: &Facts) -> MachineReport {
         MachineReport {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             digest: self.digest,
             progress,
             is_healthy: facts.health == Health::Good,
