@@ -79,6 +79,11 @@ fn installation_comes_back_from_losses() -> Result<()> {
 }
 
 #[test]
+fn member_does_not_ask_to_join_while_another_member_joins() -> Result<()> {
+    run("second_learner")
+}
+
+#[test]
 fn sites_find_each_other_after_both_have_changed_their_address() -> Result<()> {
     run("addresses")
 }

@@ -280,6 +280,12 @@ client() { rm -rf app && meridian credentials app >/dev/null && . app/env; }
 lose() { for name; do kill -9 "${pid[$name]}"; eventually has_ended "$name"; done; }
 # members MACHINE PORT: lists the cluster of a machine's member.
 members() { anonymous --endpoints "https://${address[$1]}:$2" --cacert "$1/ca.crt" --cert "$1/node.crt" --key "$1/node.key" member list; }
+# Creates broken/etcd, which reports a version, but never serves.
+install_hanging_etcd() {
+    mkdir broken
+    printf '#!/bin/sh\n[ "$1" != --version ] || exec %s --version\nexec sleep 600\n' "$(type -P etcd)" >broken/etcd
+    chmod +x broken/etcd
+}
 has_voters() { [ "$(members "$2" "$3" | grep -c ' started, .*false$')" = "$1" ]; }
 
 identity() {
@@ -344,6 +350,32 @@ identity() {
     "${init[@]}" --issuer-cert next.crt --issuer-key next.key
     for name in us-1 eu-1; do eventually prints visible at $name next get eu/key; done
     eventually refuses 'permission denied' at eu-1 next get us/key
+
+    echo "$SECONDS s: a repeated init replaces or removes the operator's CA for clients"
+    issue carol -CA next.crt -CAkey next.key -addext extendedKeyUsage=clientAuth
+    local carol=(anonymous --endpoints "https://${address[eu-1]}:2379" --cacert next.crt --cert carol.crt --key carol.key get eu/key)
+    refuses Error "${carol[@]}"
+    refuses carol.key sudo meridian init --region us --client-ca carol.key
+    prints 'Changed your own CA' sudo meridian init --region us --client-ca next.crt
+    prints 'Nothing changed' sudo meridian init --region us --client-ca next.crt
+    eventually prints visible "${carol[@]}"
+    for name in us-1 eu-1; do eventually refuses Error at $name next get eu/key; done
+    prints 'Changed your own CA' sudo meridian init --region us --client-ca /dev/null
+    eventually refuses Error "${carol[@]}"
+
+    echo "$SECONDS s: a rotation says that the operator's CA keeps the old root valid"
+    prints 'accept the old root even after it is retired' meridian credentials --rotate-root
+}
+
+second_learner() {
+    on us-1; sudo meridian init --region us; systemctl
+    install_hanging_etcd
+    PATH=$PWD/broken:$PATH join us-2 site us
+    eventually prints unstarted members us-1 7381
+    on us-1; join us-3 site us
+    eventually grep -F 'another member is joining' us-3.log
+    # etcd replays a request that it has refused with this message, and then dials a member that does not exist.
+    lacks 'too many learner' us-3.log
 }
 
 losses() {
@@ -359,9 +391,7 @@ losses() {
     for member in $(grep -lx etcd /proc/[0-9]*/comm); do refuses 0 grep -zcF "_PROXY=$HTTPS_PROXY" "${member%comm}environ"; done
 
     echo "$SECONDS s: a machine whose etcd never started is removed, and does not block the next one"
-    mkdir broken
-    printf '#!/bin/sh\n[ "$1" != --version ] || exec %s --version\nexec sleep 600\n' "$(type -P etcd)" >broken/etcd
-    chmod +x broken/etcd
+    install_hanging_etcd
     on us-1; PATH=$PWD/broken:$PATH join us-0 site us
     eventually prints unstarted members us-1 7381
     lose us-0

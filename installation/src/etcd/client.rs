@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use meridian_etcd_api::{
     Method,
     etcdserverpb::{
@@ -92,6 +92,13 @@ impl Client for Connection {
     }
 
     async fn add_learner(&self, peer_url: String) -> Result<Vec<MemberInfo>> {
+        // etcd refuses a second learner only after it has put the request into its Raft log. etcd 3.7 replays such a request
+        // at each start as if it had succeeded, and then keeps dialling a member that does not exist. So ask first.
+        let members = within(CALL_TIMEOUT, self.cluster.members()).await?;
+        ensure!(
+            members.iter().all(|member| !member.is_learner),
+            "another member is joining"
+        );
         let request = MemberAddRequest {
             peer_ur_ls: vec![peer_url],
             is_learner: true,
