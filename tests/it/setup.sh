@@ -79,6 +79,8 @@ anonymous() { env --unset=ETCDCTL_{ENDPOINTS,CACERT,CERT,KEY} etcdctl --command-
 http() { { printf 'GET /%s HTTP/1.0\r\nHost: localhost\r\n\r\n' "$1" >&0; cat; } <>"/dev/tcp/${address[$machine]}/19379"; }
 has_ended() { ! kill -0 "${pid[$1]}" 2>/dev/null; }
 lists() { meridian status >out && grep -qE "^$1" out; }
+shows() { meridian status >out || true; grep -qF -- "$1" out; }
+hides() { shows MACHINE && lacks "$1" out; }
 is_protected() { prints 'automatically and without losing' meridian status; }
 
 quickstart() { page quickstart.md; }
@@ -556,10 +558,12 @@ access() {
     on eu-1; refuses 'no new root' meridian credentials --retire-root
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt forged.crt
     prints sa/sa-1 meridian credentials --rotate-root
+    eventually shows 'the old root certificate is still valid'
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
     cp eu-1/ca.crt roots; mv roots app/ca.crt
     sudo meridian token --site us
     meridian credentials --retire-root
+    eventually hides 'the old root certificate'
     cp eu-1/ca.crt roots; mv roots app/ca.crt
     prints OK openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt eu-1/node.crt
     refuses error openssl verify -CAfile app/ca.crt -untrusted eu-1/node.crt forged.crt

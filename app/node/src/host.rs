@@ -14,7 +14,7 @@ use anyhow::Result;
 use indicatif::HumanBytes;
 use meridian_admin::{Check, Finding, HostReport, Level};
 use meridian_conf::Conf;
-use meridian_installation::{Directory, etcd::Kind};
+use meridian_installation::{Directory, Record, etcd::Kind};
 use meridian_problems::Problem;
 use meridian_relay::SPOOL_DIR;
 use meridian_runtime::{
@@ -106,6 +106,11 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
             .findings
             .push(Check::Disk.warning(Problem::AuditRecordsDropped { error }));
     }
+    if record_of_hub(spec).is_some_and(|record| record.is_rotating()) {
+        report
+            .findings
+            .push(Check::Certificates.warning(Problem::RootNotRetired));
+    }
     for (client, ms) in expiring_clients(spec) {
         let at = humantime::format_rfc3339_seconds(
             UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs()),
@@ -158,14 +163,20 @@ fn free_etcd_bytes(spec: &NodeSpec) -> Option<u64> {
     Some(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
+/// On a hub of an installation, returns its copy of the installation's record.
+fn record_of_hub(spec: &NodeSpec) -> Option<Record> {
+    spec.layout.site()?;
+    let path = spec.conf.node.installation.as_ref()?;
+    let (record, _) = Directory::new(path).ok()?.record().ok()?;
+    Some(record)
+}
+
 /// On a hub, returns the clients that most urgently need a new certificate, with the expiry in Unix milliseconds.
 fn expiring_clients(spec: &NodeSpec) -> BTreeMap<String, i64> {
-    let path = spec.layout.site().and(spec.conf.node.installation.as_ref());
-    let record = path.and_then(|path| Directory::new(path).ok()?.record().ok());
     let now = unix_ms();
-    let mut all: Vec<_> = record
+    let mut all: Vec<_> = record_of_hub(spec)
         .iter()
-        .flat_map(|(record, _)| record.clients.expiring(now))
+        .flat_map(|record| record.clients.expiring(now))
         .collect();
     all.sort_by_key(|(_, expiry)| expiry.abs_diff(now));
     all.into_iter().take(CLIENTS_MAX).collect()

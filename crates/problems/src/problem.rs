@@ -133,6 +133,7 @@ pub enum Problem {
     CertificateExpired { key: String, at: String, renews_itself: bool },
     CertificateNotRenewed { reason: String },
     ClientCertificateExpiring { client: String, at: String },
+    RootNotRetired,
 
     // The archive.
     ArchiveBroken,

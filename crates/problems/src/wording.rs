@@ -573,6 +573,13 @@ impl Problem {
                     Advice::CredentialsRevoke(client)
                 ),
             ),
+            RootNotRetired => with_fix(
+                "the old root certificate is still valid, so whoever has its key can pose as a server",
+                &format!(
+                    "Give ca.crt to all clients, and then run `{}`.",
+                    Advice::CredentialsRetireRoot
+                ),
+            ),
 
             ArchiveBroken => with_fix(
                 "the archive does not work",
