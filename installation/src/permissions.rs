@@ -92,6 +92,7 @@ fn callers(request: &HubRequest) -> &'static [Standing] {
         HubRequest::Invite(_)
         | HubRequest::RevokeToken(_)
         | HubRequest::Endorse(_)
+        | HubRequest::SetClientCa(_)
         | HubRequest::Remove { .. }
         | HubRequest::End(_)
         | HubRequest::LockOut(_)

@@ -214,6 +214,8 @@ pub enum HubRequest {
     RevokeToken(String),
     /// Sets [`Record::endorsement`].
     Endorse(String),
+    /// Replaces the operator's own CA for client certificates with these PEM certificates. Empty text removes that CA.
+    SetClientCa(String),
     /// Removes the caller.
     Leave,
     /// Performs a step of `meridian leave --all`, which keeps the caller's site.

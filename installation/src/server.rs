@@ -311,6 +311,7 @@ impl Server {
                     record.endorsement.clone_from(chain);
                 }
             }
+            HubRequest::SetClientCa(pem) => record.set_own_client_ca(pem)?,
             HubRequest::AddClients(new) => record.add_clients(new, local.now())?,
             HubRequest::RevokeClient(name) => {
                 // The name may belong to a certificate that this hub has just issued, so add those certificates first. Do

@@ -8,8 +8,9 @@
 //! The keys are written first and the configuration file last. An interrupted command therefore continues with the same
 //! identity, and repeating a finished command changes nothing.
 //!
-//! Only the constructors and [`Issuer::endorse`] read the operator's files, and they start no thread. So a command that
-//! runs as root can switch to the owner of the directory after calling them, and before it calls an `async` method.
+//! Only the constructors, [`Issuer::endorse`] and [`InstallationOptions::read_client_ca`] read the operator's files, and they
+//! start no thread. So a command that runs as root can switch to the owner of the directory after calling them, and before
+//! it calls an `async` method.
 
 mod error;
 mod founding;
@@ -39,7 +40,7 @@ use crate::{
     endorsement::has_same_issuer,
     keys::PublicKey,
     protocol::{HubRequest, Token},
-    record::{Machine, Role},
+    record::{Machine, Record, Role},
 };
 
 /// How long a command waits for a hub. That includes the time for the first hub to start.
@@ -106,6 +107,8 @@ pub enum Outcome {
     Moved,
     /// The command has given the installation another issuer.
     Endorsed,
+    /// The command has replaced or removed the operator's own CA for client certificates.
+    ChangedClientCa,
     /// The command has fetched a newer list of hubs.
     Updated,
 }
@@ -237,6 +240,17 @@ impl Setup {
             Some(_) | None => Outcome::Unchanged,
         };
         Ok(self.change_address(me)?.unwrap_or(outcome))
+    }
+
+    /// Gives a running installation the result of [`InstallationOptions::read_client_ca`]. Returns the new record, or `None`
+    /// if the installation has that CA already.
+    pub async fn replace_client_ca(&self, pem: String) -> Result<Option<Record>, SetupError> {
+        let (record, _) = self.dir.record().map_err(SetupError::failed)?;
+        if self.options.is_dry_run || record.own_client_ca() == pem {
+            return Ok(None);
+        }
+        let request = HubRequest::SetClientCa(pem);
+        Ok(self.dir.call(&request, HUB_TIMEOUT).await?.record)
     }
 
     /// Handles a `join` on the machine `me`, which is set up. Fails if `token` would have given the machine other rights.

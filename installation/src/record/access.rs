@@ -15,13 +15,16 @@ use anyhow::{Result, ensure};
 use meridian_advice::Advice;
 use meridian_runtime::tls::Revocations;
 
-use super::{Record, Role, Rotations};
+use super::{ClientCa, Record, Role, Rotations};
 use crate::{
     authorities::SharedCa,
     clients::{Clients, DAY_MS, Revocation},
     etcd::Kind,
-    keys::PublicKey,
+    keys::{PublicKey, only_certificates},
 };
+
+/// The size limit of the operator's own CA for client certificates, which every machine gets with the record.
+const OWN_CLIENT_CA_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the message for [`Record::is_rotation_unannounced`].
 pub(crate) fn unannounced_rotation() -> String {
@@ -117,6 +120,31 @@ impl Record {
         );
         self.endorsement = std::mem::take(&mut all.next_endorsement);
         all.retire(root);
+        self.access_version = self.version;
+        Ok(())
+    }
+
+    /// Returns the certificates of the operator's own CA for clients, or empty text if there is no such CA.
+    pub(crate) fn own_client_ca(&self) -> String {
+        let own = self.client_cas.iter().filter(|ca| !ca.is_listed());
+        own.map(|ca| ca.pem.as_str()).collect()
+    }
+
+    /// Replaces the operator's own CA for clients with the certificates in `pem`. Empty text removes that CA.
+    pub(crate) fn set_own_client_ca(&mut self, pem: &str) -> Result<()> {
+        ensure!(
+            pem.len() <= OWN_CLIENT_CA_BYTES_MAX,
+            "--client-ca is larger than 64 KiB. Pass only the CAs that issue your clients' certificates"
+        );
+        // The text becomes part of the ports' CA file, where anything else would be read as a revocation or an exception.
+        ensure!(
+            only_certificates(pem) == pem && (pem.is_empty() || PublicKey::of_pem(pem).is_ok()),
+            "--client-ca must contain only certificates"
+        );
+        self.client_cas.retain(ClientCa::is_listed);
+        if !pem.is_empty() {
+            self.client_cas.push(ClientCa::new(None, pem.to_owned()));
+        }
         self.access_version = self.version;
         Ok(())
     }

@@ -4,10 +4,7 @@
 //! only writes files: the keys, the root CA and the first record (the list of machines). The node creates the cluster when
 //! it starts.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 use meridian_site::BucketAddress;
 use meridian_standby::bootstrap::Image;
@@ -69,6 +66,21 @@ pub struct Restored {
     pub image: Image,
 }
 
+impl InstallationOptions {
+    /// Returns the certificates in the file [`Self::client_ca`], if that is given. An empty file stands for no CA. Any other
+    /// file must have a usable certificate.
+    pub fn read_client_ca(&self) -> Result<Option<String>, SetupError> {
+        let Some(file) = &self.client_ca else {
+            return Ok(None);
+        };
+        let contents = read("--client-ca", file)?;
+        if !contents.is_empty() {
+            meridian_runtime::tls::authorities(file).map_err(SetupError::failed)?;
+        }
+        Ok(Some(only_certificates(&String::from_utf8_lossy(&contents))))
+    }
+}
+
 impl Issuer {
     /// Certifies the root CA with the key `root`, and returns the chain. Fails if clients would not accept `machine` with
     /// that chain.
@@ -91,10 +103,8 @@ impl<'a> Founding<'a> {
         if let Some(issuer) = &options.issuer {
             record.endorsement = issuer.endorse(&first.ca_key.public(), &first.machine)?;
         }
-        if let Some(file) = &options.client_ca {
-            record
-                .client_cas
-                .push(ClientCa::new(None, read_certificates(file)?));
+        if let Some(pem) = options.read_client_ca()? {
+            record.set_own_client_ca(&pem).map_err(SetupError::failed)?;
         }
         if let Some((user, file)) = &options.login {
             first
@@ -200,11 +210,4 @@ impl<'a> Founding<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns the certificates in `file`. Fails if the file has no usable certificate.
-fn read_certificates(file: &Path) -> Result<String, SetupError> {
-    meridian_runtime::tls::authorities(file).map_err(SetupError::failed)?;
-    let text = fs::read_to_string(file).map_err(SetupError::failed)?;
-    Ok(only_certificates(&text))
 }

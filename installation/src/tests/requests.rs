@@ -58,6 +58,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
         HubRequest::Invite(vec![token]),
         HubRequest::RevokeToken(String::new()),
         HubRequest::Endorse(String::new()),
+        HubRequest::SetClientCa(String::new()),
         HubRequest::Remove {
             id: id.clone(),
             is_stolen: true,

@@ -309,6 +309,11 @@ pub(super) fn rotation_steps(dir: &Directory, record: &Record, secrets: &[String
     }
     if !record.endorsement.is_empty() {
         steps.push("Let your own CA certify the new root: repeat your init command with --issuer-cert and --issuer-key.".to_owned());
+        steps.push(
+            "Clients that trust your own CA accept the old root even after it is retired, because your CA has certified \
+             it. If its key has leaked, let them trust only Meridian's ca.crt, or replace your CA."
+                .to_owned(),
+        );
     }
     steps.push(format!(
         "Give {} to all clients, and replace any reusable tokens. Then run `{credentials_retire_root}`.",

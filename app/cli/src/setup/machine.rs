@@ -29,12 +29,14 @@ use serde_json::{Value, json};
 
 use crate::{
     command::{Signals, become_owner, block_on, report, show_note, show_warning},
-    setup::{archive, name, service},
+    setup::{archive, name, service, wait_for_machines},
 };
 
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ARBITER: &str = "Automatic failover with two sites";
+
+const CLIENT_CA_CHANGED: &str = "Changed your own CA for client certificates. Certificates from `meridian credentials` stay valid.";
 
 /// What no probe of the arbiter's bucket can show.
 pub(crate) const BUCKET_CAVEAT: &str = "The arbiter's bucket must be outside all sites, and must not be replicated \
@@ -54,7 +56,7 @@ pub(crate) struct Init {
     /// File with the password of --user
     #[arg(long, value_name = "FILE", requires = "user", help_heading = EXTERNAL)]
     password_file: Option<PathBuf>,
-    /// A CA whose client certificates the gateways accept too
+    /// A CA whose client certificates the gateways accept too. A repeated init replaces it, and an empty file removes it
     #[arg(long, value_name = "FILE", help_heading = OWN_CA)]
     client_ca: Option<PathBuf>,
     /// Your root or intermediate CA, followed by its issuers. Clients that trust it accept all machines
@@ -324,12 +326,28 @@ pub(super) fn init(
             );
         }
         let root = dir.newest_root()?;
-        let issuer = init.installation_options().issuer;
-        let endorsement = issuer
+        let options = init.installation_options();
+        let client_ca = options.read_client_ca()?;
+        let endorsement = options
+            .issuer
             .map(|issuer| issuer.endorse(&root, &me))
             .transpose()?;
         become_owner()?;
-        let outcome = block_on(async |_| Ok(setup.repeat_init(&mut me, endorsement).await?))?;
+        let outcome = block_on(async |_| {
+            let outcome = setup.repeat_init(&mut me, endorsement).await?;
+            let Some(pem) = client_ca else {
+                return Ok(outcome);
+            };
+            let Some(record) = setup.replace_client_ca(pem).await? else {
+                return Ok(outcome);
+            };
+            wait_for_machines(dir, &record, None).await?;
+            if matches!(outcome, Outcome::Unchanged) {
+                return Ok(Outcome::ChangedClientCa);
+            }
+            show_note(CLIENT_CA_CHANGED);
+            Ok(outcome)
+        })?;
         return show_result(dir, &me, outcome);
     }
     let me = found(dir, init, become_owner)?;
@@ -530,6 +548,7 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
         Outcome::Endorsed => {
             "Changed the issuer. All running machines renew their certificates now.".to_owned()
         }
+        Outcome::ChangedClientCa => CLIENT_CA_CHANGED.to_owned(),
         Outcome::Updated => {
             format!("Updated the addresses of the sites: {what}. Restart the node if it runs.")
         }
@@ -539,7 +558,10 @@ fn show_result(dir: &Directory, machine: &Machine, outcome: Outcome) -> Result<(
     if let Some(Restore { revision, .. }) = restore {
         text += &format!(" The installation was restored from revision {revision}.");
     }
-    if !matches!(outcome, Outcome::DryRun | Outcome::Endorsed) {
+    if !matches!(
+        outcome,
+        Outcome::DryRun | Outcome::Endorsed | Outcome::ChangedClientCa
+    ) {
         text += &format!("\n{}\n\nStart the node:\n  {start}", open_ports(machine));
         if role == Role::Site {
             let has_bucket = dir.wanted_bucket().is_ok_and(|bucket| bucket.is_some());

@@ -147,7 +147,7 @@ pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
             return Ok(());
         }
         Some(old) if old.role != Role::Witness && !old.state.is_stolen => show_warning(&format!(
-            "clients still accept its certificate. If it was stolen, run `{}`",
+            "the other machines now refuse it, but clients would still accept it as a server. If it was stolen, run `{}`",
             Advice::RemoveFormerStolen(&id)
         )),
         Some(_) | None => {}
@@ -282,6 +282,13 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
             Advice::Status,
             Advice::ConfigShow
         ));
+    }
+    if role == Role::Site && record.client_cas.iter().any(|ca| !ca.is_listed()) {
+        steps.push(
+            "The gateways accept a CA from --client-ca, which the thief could have set. Repeat your init command with \
+             your own file, or with --client-ca /dev/null if you have none."
+                .to_owned(),
+        );
     }
     if role == Role::Site && record.bucket.is_some() {
         steps.push(
