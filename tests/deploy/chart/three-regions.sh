@@ -221,5 +221,7 @@ remove_region() {
     make_home us
     documented "Remove a region"
     eventually omits ' eu ' at us token --list
+    documented "Remove a region" 2
+    eventually omits . k eu get persistentvolumeclaims,secrets --output name
     eventually client ap etcdctl put last value
 }

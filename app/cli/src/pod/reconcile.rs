@@ -95,7 +95,7 @@ async fn reconcile(
     // Otherwise the loss of one volume could start this restore months later.
     if state::use_restore(&mut state, &values.restore) {
         api.store(&mut state).await?;
-        let message = "the value `restore` has no effect, because this site has data. After its volumes are deleted, it needs a new name";
+        let message = "the value `restore` has no effect, because this site has data. After its volumes are deleted, it needs a new label";
         pod.report("RestoreIgnored", message).await?;
     }
     let mut results = vec![check_regions(values, record)];
