@@ -116,6 +116,7 @@ test("healthy sites need no attention", async () => {
   const page = await open("us/hub-1");
   await see(page, "h1", HEALTHY);
   await page.locator("#attention").waitFor({ state: "hidden" });
+  await page.locator(".etcd .status.critical").first().waitFor({ state: "hidden" });
   await screenshot(page, "page", "#charts");
   await checkLayout(page, "healthy");
 });
