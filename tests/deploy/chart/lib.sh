@@ -79,9 +79,19 @@ is_home() { same "$(at "$1" status --json | jq -r .overview.home)" "$1"; }
 wait_until_protected() { eventually prints 'automatically and without losing' at us status; }
 make_home() { (is_home "$1" 2>/dev/null) || at "$1" move switchover --to "$1" >/dev/null; wait_until_protected; }
 
-delete_volumes() {
-    k "$1" delete persistentvolumeclaims,pods --selector $site >/dev/null
+# uids REGION OBJECTS...: prints one line for each of the objects that exists.
+uids() { k "$1" get "${@:2}" --ignore-not-found --no-headers --output custom-columns=:.metadata.uid; }
+
+# replace REGION OBJECTS...: deletes objects that a controller may create again, and waits until the old objects are gone.
+# kubectl's own wait never ends if a successor with the same name appears before that wait has begun to watch.
+replace() {
+    local old
+    old=$(uids "$@")
+    k "$1" delete "${@:2}" --wait=false >/dev/null
+    [ -z "$old" ] || eventually omits "$old" uids "$@"
 }
+
+delete_volumes() { replace "$1" persistentvolumeclaims,pods --selector $site; }
 
 create_archive_secrets() {
     k "$1" create secret generic archive --from-file archive.key >/dev/null

@@ -107,7 +107,7 @@ restore_only_when_asked() {
     upgrade us --set site.replicas=3
     for pod in meridian-{1,2}; do eventually has_event us "ForeignVolume.*$pod"; done
     has_pods us "true false false"
-    k us delete {persistentvolumeclaim/data-,pod/}meridian-{1,2} >/dev/null
+    replace us {persistentvolumeclaim/data-,pod/}meridian-{1,2}
     eventually has_pods us "true true true"
     helm --kube-context us uninstall meridian >/dev/null
     k us delete secrets archive bucket >/dev/null

@@ -154,7 +154,10 @@ drain_node() {
 }
 
 lose_volume() {
+    local old
+    old=$(uids us pod/meridian-0)
     documented "Replace a volume"
+    eventually omits "$old" uids us pod/meridian-0
     eventually has_pods us "true true true"
     prints 'Joined the installation' k us logs meridian-0
     wait_until_protected
@@ -172,7 +175,7 @@ scale_site() {
 
 replace_all_pods() {
     is_home us
-    k us delete pods --selector $site >/dev/null
+    replace us pods --selector $site
     eventually has_pods us "true true true"
     wait_until_protected
 }
