@@ -12,6 +12,6 @@ install_package() { inside HOME=/root rpm --force-debian --upgrade --oldpackage 
 install_as_new_user() { install_package current; }
 remove_package() { inside HOME=/root rpm --erase meridian; }
 # RPM has no purge. This is the command in docs/install.md.
-purge_package() { inside rm -r /var/lib/meridian /etc/meridian/meridian.toml.rpmsave; }
+purge_package() { inside rm -rf /var/lib/meridian /etc/meridian/meridian.toml.rpmsave; }
 
 source tests/deploy/package.sh
