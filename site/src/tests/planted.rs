@@ -173,15 +173,14 @@ impl Bug {
             round_trip: ms(4),
             ..SMALL
         };
+        let long_lease = Setup {
+            home_lease: ms(5_000),
+            ..SYNCHRONOUS
+        };
         let pace = Some(ms(400));
         match self {
-            Self::PositionIsOnlyANumber | Self::TrustsNewConnection => (
-                Setup {
-                    home_lease: ms(5_000),
-                    ..SYNCHRONOUS
-                },
-                "lost without a move",
-            ),
+            Self::PositionIsOnlyANumber => (long_lease, "lost without a move"),
+            Self::TrustsNewConnection => (long_lease, "timed out: eu takes over"),
             Self::RenewsAfterDataLoss => (SYNCHRONOUS, "no Write succeeds"),
             Self::KeepsUnreachableHub => (two_hubs, "during BlockPort"),
             Self::WriteHasNoDeadline | Self::SwitchoverIgnoresLateWrites => {
@@ -292,7 +291,12 @@ impl Bug {
             Self::PositionIsOnlyANumber => roll_back(true, Some(Reuse::LeaseExpiry)).await,
             Self::TrustsNewConnection => {
                 client.put("key0").await.unwrap();
-                roll_back(false, Some(Reuse::Delete)).await
+                roll_back(false, Some(Reuse::Delete)).await?;
+                // With the bug, the standby compares itself with the wrong history and refuses to take over. A race then decides
+                // whether the home stops for good or continues without the write, so the scenario checks the step before that.
+                world
+                    .until("eu takes over", || world.home() == Some(EU))
+                    .await
             }
             Self::RenewsAfterDataLoss => roll_back(false, None).await,
             Self::KeepsUnreachableHub => tolerate(world, Fault::BlockPort, US).await,
