@@ -14,6 +14,7 @@ prepare_clusters
 prepare_test
 
 check_manifests
+keep_balancer
 adopt
 never_found_twice
 restore_only_when_asked

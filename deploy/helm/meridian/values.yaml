@@ -110,9 +110,11 @@ service:
 balancer:
   # With another type, set `address`.
   type: LoadBalancer
-  # Asks AWS, Google Cloud and Azure for a private address, which needs peered networks. Set it to false for a public one.
+  # Whether to ask AWS, Google Cloud and Azure for a private address, which needs peered networks.
   # Elsewhere, add the annotation of your provider, or the address may be public.
-  internal: true
+  # Default: a new balancer is private, and an existing one stays as it is. Set it if you deploy the output of `helm template`,
+  # which cannot see the existing balancer.
+  internal: null
   # With the type NodePort, the port in `address`. Default: any free port.
   nodePort: null
   annotations: {}

@@ -22,6 +22,25 @@ check_manifests() {
     prints 'replica.* not allowed' render us.yaml --set gateways.replica=2
     prints 'address: other regions need it' render eu.yaml --set balancer.type=NodePort
     prints 'key_file is missing' render us.yaml --set settings.archive.url=s3://archive
+    prints 'Move its keys to gateway.acl' render us.yaml --set settings.gateway.consul.acl.default_policy=deny
+    prints 'Move its keys to gateway.acl' render us.yaml --set-json 'settings.regions.us.gateway.consul.acl={}'
+    prints 'site.resources.limits.memory: 2Gi is less' render us.yaml --set site.resources.requests.memory=2.5Gi
+    render us.yaml --set site.resources.requests.memory=8G,site.resources.limits.memory=8Gi >/dev/null
+    render us.yaml --set site.resources.requests.memory=8Gi,site.resources.limits=null >/dev/null
+}
+
+keep_balancer() {
+    step "an existing balancer stays public or private, unless the values decide"
+    local private='azure-load-balancer-internal'
+    services() { render us.yaml --set balancer.annotations=null --kube-context us --namespace kept --dry-run=server --show-only templates/services.yaml "$@"; }
+    k us create namespace kept >/dev/null
+    prints $private services
+    services --set balancer.internal=false | k us apply --namespace kept --filename - >/dev/null
+    omits $private services
+    services --set balancer.internal=true | k us apply --namespace kept --filename - >/dev/null
+    prints $private services
+    omits $private services --set balancer.internal=false
+    k us delete services --namespace kept --all >/dev/null
 }
 
 forget_installation() {

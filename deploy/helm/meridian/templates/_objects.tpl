@@ -33,7 +33,7 @@ selector:
 template:
   metadata:
     {{- $labels := set (fromYaml $selector) "meridian/serves-clients" (ne (last .) "witness" | toString) }}
-    labels: {{ merge $labels $values.podLabels | toJson }}
+    labels: {{ merge $labels ($values.podLabels | default dict) | toJson }}
     annotations: {{ merge dict ($own.annotations | default dict) $values.podAnnotations | toJson }}
   spec:
     {{- omit $fields "volumes" "containers" | toYaml | nindent 4 }}

@@ -10,6 +10,32 @@
 {{- if $owns }}true{{ end }}
 {{- end }}
 
+{{/*
+"true" if the balancer gets the annotations for a private address, or else empty.
+Unless the values decide, an existing balancer stays as it is, because the other regions would lose its address.
+*/}}
+{{- define "meridian.isInternal" }}
+{{- $isInternal := .Values.balancer.internal }}
+{{- if not (kindIs "bool" $isInternal) }}
+{{- $isInternal = true }}
+{{- $existing := lookup "v1" "Service" .Release.Namespace (print .Release.Name "-balancer") }}
+{{- if eq (dig "spec" "type" "" $existing) "LoadBalancer" }}
+{{- range $name, $_ := include "meridian.internalBalancer" . | fromYaml }}
+{{- $isInternal = and $isInternal (hasKey ($existing.metadata.annotations | default dict) $name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if $isInternal }}true{{ end }}
+{{- end }}
+
+{{/* The bytes in a quantity such as 2Gi, or 0 if it has none or an unusual form. Takes the quantity. */}}
+{{- define "meridian.bytes" }}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $text := toString . }}
+{{- $unit := regexFind "[A-Za-z]*$" $text }}
+{{- mulf (trimSuffix $unit $text | float64) (get $units $unit | default 0) | int64 }}
+{{- end }}
+
 {{/* The names of the clients' Service, as a JSON array. `meridian credentials` prints the first. */}}
 {{- define "meridian.serviceNames" }}
 {{- $name := printf "%s.%s" .Release.Name .Release.Namespace }}

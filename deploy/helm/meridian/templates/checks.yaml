@@ -31,6 +31,21 @@
 {{- if and .restore (or .join (not ($archive).url)) }}
 {{- fail "restore: it needs settings.archive.url, and a release without `join`" }}
 {{- end }}
+{{- range $settings := append (values ((.settings).regions | default dict)) .settings }}
+{{- if kindIs "map" ((($settings).gateway).consul).acl }}
+{{- fail "settings: gateway.consul.acl has been renamed. Move its keys to gateway.acl. If Helm reuses values, also set settings.gateway.consul.acl to null" }}
+{{- end }}
+{{- end }}
+{{- /* Kubernetes would refuse these pods only after Helm has changed other objects. */}}
+{{- range $name, $isUsed := dict "site" $hasSite "witness" .witness.enabled "gateways" (int .gateways.replicas) }}
+{{- $resources := (get $.Values $name).resources }}
+{{- $request := (($resources).requests).memory }}
+{{- $limit := (($resources).limits).memory }}
+{{- $limitBytes := include "meridian.bytes" $limit | int64 }}
+{{- if and $isUsed $limitBytes (gt (include "meridian.bytes" $request | int64) $limitBytes) }}
+{{- fail (printf "%s.resources.limits.memory: %v is less than the request of %v. Set the limit to at least the request" $name $limit $request) }}
+{{- end }}
+{{- end }}
 {{- if and (int .gateways.maxReplicas) (not (int .gateways.replicas)) }}
 {{- fail "gateways.maxReplicas: an autoscaler needs gateways.replicas of at least 1" }}
 {{- end }}

@@ -40,7 +40,7 @@ kind: Service
 metadata:
   {{- include "meridian.metadata" (list $ "balancer") | nindent 2 }}
   {{- $internal := dict }}
-  {{- if and .Values.balancer.internal (eq .Values.balancer.type "LoadBalancer") }}
+  {{- if and (eq .Values.balancer.type "LoadBalancer") (include "meridian.isInternal" .) }}
   {{- $internal = include "meridian.internalBalancer" . | fromYaml }}
   {{- end }}
   annotations: {{ mergeOverwrite $internal (.Values.balancer.annotations | default dict) | toJson }}
