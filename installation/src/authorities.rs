@@ -18,12 +18,16 @@ const RETIRED_MAX: usize = 8;
 /// A CA whose key every hub can decrypt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SharedCa {
+    #[serde(rename = "public")]
     pub(crate) public: PublicKey,
     /// The certificate of the CA's root, which may be the CA's own certificate.
+    #[serde(rename = "root")]
     pub(crate) root: String,
     /// The CA's certificate chain without the root.
+    #[serde(rename = "issuers")]
     pub(crate) issuers: String,
     /// The CA's private key, encrypted for each hub.
+    #[serde(rename = "sealed")]
     sealed: BTreeMap<PublicKey, String>,
 }
 
@@ -62,16 +66,22 @@ impl SharedCa {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authorities {
     /// The CA that issues certificates under the root that clients trust.
+    #[serde(rename = "current")]
     pub(crate) current: Option<SharedCa>,
     /// The new root. During a rotation clients trust both roots, and afterwards only this root.
+    #[serde(rename = "next")]
     pub(crate) next: Option<SharedCa>,
     /// The certificate of `next` from the operator's CA.
+    #[serde(rename = "next_endorsement")]
     pub(crate) next_endorsement: String,
     /// The only root that etcd trusts.
+    #[serde(rename = "etcd")]
     pub(crate) etcd: Option<SharedCa>,
     /// etcd's previous root, which a member trusts until it has restarted.
+    #[serde(rename = "former_etcd")]
     pub(crate) former_etcd: Option<SharedCa>,
     /// The root of `meridian init`, and the most recently retired roots. Stored topology records were signed under these roots.
+    #[serde(rename = "retired")]
     pub(crate) retired: Vec<String>,
 }
 

@@ -22,8 +22,10 @@ const WARNING_MS_MAX: i64 = 30 * DAY_MS;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clients {
     /// The certificates that are not revoked, by their [fingerprint](meridian_runtime::tls::fingerprint).
+    #[serde(rename = "certificates")]
     pub certificates: BTreeMap<String, ClientCertificate>,
     /// The revocations, by client name. Of such a client's certificates, only the listed certificates are valid.
+    #[serde(rename = "revoked")]
     pub revoked: BTreeMap<String, Revocation>,
 }
 
@@ -31,16 +33,21 @@ pub struct Clients {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientCertificate {
     /// The certificate's common name.
+    #[serde(rename = "name")]
     pub name: String,
     /// When the certificate expires, in Unix milliseconds.
+    #[serde(rename = "expires")]
     pub expires: i64,
+    #[serde(rename = "days")]
     pub(crate) days: u32,
     /// The id of the key of the issuing CA.
+    #[serde(rename = "ca")]
     pub(crate) ca: String,
     /// The time of the name's last revocation, as far as the issuing hub knew. Any later revocation ends this certificate.
+    #[serde(rename = "after")]
     pub(crate) after: i64,
     /// The certificate itself, if it is published for regions without a site. The text is dropped when the certificate has expired.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "pem", default, skip_serializing_if = "Option::is_none")]
     pub pem: Option<String>,
 }
 
@@ -48,8 +55,10 @@ pub struct ClientCertificate {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
     /// When the name was revoked, in Unix milliseconds.
+    #[serde(rename = "time")]
     pub time: i64,
     /// When the last revoked certificate expires.
+    #[serde(rename = "until")]
     pub(crate) until: i64,
 }
 

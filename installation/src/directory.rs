@@ -18,14 +18,16 @@ mod routes;
 mod settings;
 
 use std::{
+    fmt::Display,
     io,
     path::{Path, PathBuf, absolute},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use meridian_advice::Advice;
+use meridian_format::FormatError;
 use meridian_link::{member_line, route::Router};
 use meridian_runtime::{address::HostPort, tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
@@ -80,8 +82,10 @@ const REMOVED: &str = "removed";
 /// That happens if a recovery from an outdated record has undone them, or if there was no home to store them.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Missed {
+    #[serde(rename = "removals")]
     pub(crate) removals: Vec<Removal>,
     /// The ids of revoked tokens.
+    #[serde(rename = "tokens")]
     pub(crate) tokens: Vec<String>,
 }
 
@@ -167,17 +171,19 @@ impl Directory {
 
     /// Reads a file.
     pub fn read(&self, file: &str) -> Result<String> {
-        let path = self.path(file);
-        self.disk.read_text(&path).map_err(|error| {
-            let fix = match error.kind() {
-                io::ErrorKind::PermissionDenied => "Run the command as the node's user or as root",
-                _ => &format!(
-                    "Pass the --dir that `{}` or `join` has set up",
-                    Advice::Init
-                ),
-            };
-            anyhow::anyhow!("cannot read {}: {error}. {fix}", path.display())
-        })
+        let text = self.disk.read_text(&self.path(file));
+        text.map_err(|error| self.read_error(file, &error))
+    }
+
+    fn read_error(&self, file: &str, error: &io::Error) -> anyhow::Error {
+        let fix = match error.kind() {
+            io::ErrorKind::PermissionDenied => "Run the command as the node's user or as root",
+            _ => &format!(
+                "Pass the --dir that `{}` or `join` has set up",
+                Advice::Init
+            ),
+        };
+        anyhow!("cannot read {}: {error}. {fix}", self.path(file).display())
     }
 
     /// Replaces a file atomically, unless the file already has these contents.
@@ -295,8 +301,26 @@ impl Directory {
 
     /// Reads the record as the hubs have sent it, without a local change of this machine's address.
     pub(crate) fn stored_record(&self) -> Result<Record> {
-        serde_json::from_str(&self.read(RECORD)?)
-            .with_context(|| format!("cannot parse {}", self.path(RECORD).display()))
+        let decoded = Record::decode(self.read(RECORD)?.as_bytes());
+        let repair = "Copy that file from another machine of the installation";
+        decoded.map_err(|error| anyhow!(error.explain(self.path(RECORD).display(), repair)))
+    }
+
+    /// Reads a file with `decode`, or returns `None` if there is no such file. `repair` says what to do about a damaged file.
+    fn read_stored<T>(
+        &self,
+        file: &str,
+        decode: impl FnOnce(&[u8]) -> Result<T, FormatError>,
+        repair: impl Display,
+    ) -> Result<Option<T>> {
+        let path = self.path(file);
+        match self.disk.read(&path) {
+            Ok(json) => decode(&json)
+                .map(Some)
+                .map_err(|error| anyhow!(error.explain(path.display(), repair))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(self.read_error(file, &error)),
+        }
     }
 
     /// Gives this machine the addresses and hosts of `me`, from the node's next start on.
@@ -482,6 +506,10 @@ impl Directory {
     /// Stores the record, and the files that are derived from it. The record is written last, so that an interrupted update
     /// is repeated.
     pub(crate) fn store(&self, stored: &Record) -> Result<()> {
+        if let Err(error) = stored.check_format() {
+            bail!("the installation's record {error}. Upgrade this machine");
+        }
+        self.migrate_settings()?;
         let record = &self.with_own_address(stored)?;
         let me = self.own_entry(record)?;
         let old = self.record().ok();

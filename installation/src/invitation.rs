@@ -22,19 +22,26 @@ const DISCARD_PREFIX: u128 = 0x100 << 112;
 
 /// What a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Role {
     /// A hub and a gateway. Unless the site's etcd is external, the machine also runs a member of that etcd.
+    #[serde(rename = "site")]
     Site,
     /// Only a member of the arbiter, the etcd cluster that makes failover automatic. A witness receives no data.
+    #[serde(rename = "witness")]
     Witness,
     /// A gateway.
+    #[serde(rename = "gateway")]
     Gateway,
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{self:?}").to_lowercase())
+        // Tokens start with these names, and are parsed like the stored role.
+        f.pad(match self {
+            Self::Site => "site",
+            Self::Witness => "witness",
+            Self::Gateway => "gateway",
+        })
     }
 }
 
@@ -42,18 +49,22 @@ impl fmt::Display for Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// The SHA-256 hash of the token's ticket, which is the hash of its secret.
+    #[serde(rename = "hash")]
     pub(crate) hash: Vec<u8>,
     /// The region of the machines that may join.
+    #[serde(rename = "region")]
     pub region: String,
     /// The role of the machines that may join.
+    #[serde(rename = "role")]
     pub role: Role,
     /// When the token expires, in Unix milliseconds, or [`Self::NEVER`].
+    #[serde(rename = "expires")]
     pub expires: i64,
     /// Whether the token admits more than one machine.
-    #[serde(default)]
+    #[serde(rename = "is_reusable", default)]
     pub is_reusable: bool,
     /// What the certificates of those machines contain.
-    #[serde(default)]
+    #[serde(rename = "grant", default)]
     pub grant: Grant,
 }
 
@@ -61,8 +72,10 @@ pub struct Invitation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// If there are any, a gateway receives and serves only the keys with these prefixes.
+    #[serde(rename = "prefixes")]
     pub prefixes: Vec<String>,
     /// Further names under which clients reach the machine, such as the name of a load balancer.
+    #[serde(rename = "hosts")]
     pub hosts: Vec<String>,
 }
 

@@ -68,6 +68,7 @@ mod hub;
 mod invitation;
 mod keys;
 mod local;
+mod moved_keys;
 mod permissions;
 mod protocol;
 mod record;
@@ -114,6 +115,7 @@ pub use server::listen;
 pub use settings::{
     Difference, Edit,
     arbiter::bucket_address,
+    format::current_setting_name,
     progress::{Lagging, MachineSummary, RolloutProgress, Summary},
     split_name,
 };

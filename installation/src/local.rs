@@ -111,10 +111,14 @@ pub struct LocalRecord {
 /// The value in etcd.
 #[derive(Serialize, Deserialize)]
 struct Signed {
+    #[serde(rename = "record")]
     record: String,
+    #[serde(rename = "hub")]
     hub: PublicKey,
     /// The signer's certificate, for a hub that has missed its joining.
+    #[serde(rename = "chain")]
     chain: String,
+    #[serde(rename = "signature")]
     signature: String,
 }
 
@@ -542,7 +546,7 @@ impl LocalRecord {
             return Ok(Revision::ZERO);
         };
         if let Ok(signed) = serde_json::from_slice::<Signed>(&value)
-            && let Ok(record) = serde_json::from_str::<Record>(&signed.record)
+            && let Ok(record) = Record::decode(signed.record.as_bytes())
             && record.supersedes(&self.get())
         {
             let reason = match self.check_signer(&signed).map(|()| self.adopt(record)) {

@@ -16,6 +16,7 @@
 
 pub(crate) mod access;
 pub(crate) mod bucket;
+pub(crate) mod format;
 pub(crate) mod removal;
 mod replacement;
 
@@ -92,34 +93,48 @@ pub(crate) const ARBITER_MEMBERS: usize = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// The machine's region.
+    #[serde(rename = "region")]
     pub region: String,
     /// The machine's name, which is unique in the region.
+    #[serde(rename = "name")]
     pub name: String,
     /// What the machine runs.
+    #[serde(rename = "role")]
     pub role: Role,
     /// The DNS name or IP address at which the machine's own region reaches it.
+    #[serde(rename = "host")]
     pub host: Host,
     /// The `HOST:PORT` at which other regions reach the machine, if they do not use `host`. A site's machines can share
     /// this address.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "site_address",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub site_address: Option<HostPort>,
     /// The address on which the machine listens.
+    #[serde(rename = "listen")]
     pub listen: IpAddr,
     /// The first of the machine's six ports: hub, relay, and the client and peer ports of the site's etcd and of the arbiter.
+    #[serde(rename = "port")]
     pub port: u16,
     /// The port for etcd clients.
+    #[serde(rename = "client_port")]
     pub client_port: u16,
     /// Whether the operator runs the site's etcd.
+    #[serde(rename = "is_external")]
     pub is_external: bool,
     /// Identifies the machine.
+    #[serde(rename = "key")]
     pub key: PublicKey,
     /// What the hubs have decided about the machine.
+    #[serde(rename = "state")]
     pub state: MachineState,
     /// The key prefixes and further host names that the machine's token has granted.
-    #[serde(default, skip_serializing_if = "Grant::is_empty")]
+    #[serde(rename = "grant", default, skip_serializing_if = "Grant::is_empty")]
     pub grant: Grant,
     /// The [`Invitation::id`] of the machine's token if that token is reusable, and otherwise empty.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "token", default, skip_serializing_if = "String::is_empty")]
     pub token: String,
 }
 
@@ -127,52 +142,89 @@ pub struct Machine {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineState {
     /// Whether the machine has ever run. Until then, no other machine depends on it.
+    #[serde(rename = "has_started")]
     pub has_started: bool,
     /// Whether the machine creates its site's cluster.
+    #[serde(rename = "founds_site")]
     pub founds_site: bool,
     /// Whether the machine runs a member of the arbiter, which is called having a seat.
+    #[serde(rename = "in_arbiter")]
     pub in_arbiter: bool,
     /// Whether the machine creates the arbiter's cluster.
+    #[serde(rename = "founds_arbiter")]
     pub founds_arbiter: bool,
     /// The number of intermediate CAs in a hub's certificate chain.
+    #[serde(rename = "depth")]
     pub depth: u8,
     /// Whether the machine's seat at the arbiter has moved to another machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "has_lost_seat",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub has_lost_seat: bool,
     /// Whether the machine is a gateway that joined with a reusable token. Such a gateway is dropped from the record when
     /// it is gone, and joins again if it returns.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_transient",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_transient: bool,
     /// Whether this transient gateway was dropped or displaced. Its key is not revoked: it stays among the removed machines
     /// only in case it turns out to be stolen.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_dropped",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_dropped: bool,
     /// Whether `meridian remove` has invalidated the machine's credentials, such as its passwords and CA keys. `meridian leave` does not
     /// invalidate them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_locked_out",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_locked_out: bool,
     /// Whether the machine was removed as stolen.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_stolen",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_stolen: bool,
     /// Set for a hub that has missed the removal of another hub. The value is the epoch at the time of the removal.
     ///
     /// A suspended hub may have followed the removed hub, so no machine trusts it until it has caught up.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "suspended_in",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub suspended_in: Option<Epoch>,
     /// Whether nothing proves that `host` is the machine's own address. The machine's certificate then has only the hosts
     /// of its token.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_address_unproven",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_address_unproven: bool,
 }
 
 /// Where a machine is. See the same fields of [`Machine`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
+    #[serde(rename = "host")]
     pub(crate) host: Host,
+    #[serde(rename = "listen")]
     pub(crate) listen: IpAddr,
+    #[serde(rename = "site_address")]
     pub(crate) site_address: Option<HostPort>,
     /// Replaces the hosts that the machine's token has granted. A hub could put any host into its certificate anyway, because it signs
     /// that certificate itself. So choosing these hosts gives a hub no new right.
+    #[serde(rename = "hosts")]
     pub(crate) hosts: Vec<String>,
 }
 
@@ -360,11 +412,13 @@ impl Machine {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientCa {
     /// The hub that has its key. `None` for the CA of an adopted cluster.
+    #[serde(rename = "hub")]
     pub hub: Option<PublicKey>,
     /// The CA's certificates.
+    #[serde(rename = "pem")]
     pub pem: String,
     /// Whether the CA's hub was removed. Of this CA's certificates, only those in [`Record::clients`] are then valid.
-    #[serde(default)]
+    #[serde(rename = "is_closed", default)]
     pub is_closed: bool,
 }
 
@@ -388,19 +442,25 @@ impl ClientCa {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     /// A random number that distinguishes the installation from the old installation, which has the same root.
+    #[serde(rename = "id")]
     pub id: u64,
     /// The restored revision.
+    #[serde(rename = "revision")]
     pub revision: i64,
     /// Identifies the archive's newest object at the time of the restore. A later object shows that the old installation is
     /// still running.
+    #[serde(rename = "archive_end")]
     pub archive_end: u64,
 }
 
 /// For each secret that the hubs create, the last [`Record::version`] that has called for a new secret, or zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotations {
+    #[serde(rename = "hub_password")]
     pub(crate) hub_password: i64,
+    #[serde(rename = "frontend_password")]
     pub(crate) frontend_password: i64,
+    #[serde(rename = "archive_key")]
     pub(crate) archive_key: i64,
 }
 
@@ -408,101 +468,139 @@ pub struct Rotations {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// Increases with every change. It is at least the time of the last change in Unix milliseconds.
+    #[serde(rename = "version")]
     pub version: i64,
     /// The [`Self::FORMAT`] that a machine needs in order to join.
+    #[serde(rename = "format")]
     pub format: u32,
     /// The certificate that the operator's own CA has issued for the installation's root, and any intermediate CAs, as PEM. Every
     /// machine appends it to its certificate chain. Empty without such a CA. [`endorse`](crate::setup::Issuer::endorse) creates it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(
+        rename = "endorsement",
+        default,
+        skip_serializing_if = "String::is_empty"
+    )]
     pub endorsement: String,
     /// The region that was the home first.
+    #[serde(rename = "first")]
     pub first: String,
     /// The machines, in the order in which they joined.
+    #[serde(rename = "machines")]
     pub machines: Vec<Machine>,
     /// The most recently removed machines.
+    #[serde(rename = "removed")]
     pub removed: Vec<Machine>,
     /// The regions with former gateways that no longer fit into [`Self::removed`]. The value says whether
     /// `meridian remove --stolen` has since ended the access of those gateways.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(
+        rename = "forgotten_gateways",
+        default,
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
     pub forgotten_gateways: BTreeMap<String, bool>,
     /// The tokens that are reusable or have not been used.
+    #[serde(rename = "invitations")]
     pub invitations: Vec<Invitation>,
     /// The CAs of clients.
+    #[serde(rename = "client_cas")]
     pub client_cas: Vec<ClientCa>,
     /// Whether clients may connect without a certificate, because they log in with a password.
+    #[serde(rename = "allows_password_clients")]
     pub allows_password_clients: bool,
     /// The `home.user` that `meridian init` was given.
+    #[serde(rename = "user")]
     pub user: Option<String>,
     /// The `archive.url` that `meridian init` was given.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "archive", default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
     /// `None` if the installation has started empty, or with an existing cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "restore", default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
     /// Whether the cluster of the machines with a seat has formed, and is the arbiter.
     ///
     /// Losing members must not reset this field. The home would then stop renewing its lease, while a standby could still take over when
     /// that lease expires.
+    #[serde(rename = "uses_arbiter_cluster")]
     pub uses_arbiter_cluster: bool,
     /// The bucket that is the arbiter instead of a cluster. Machines then have seats only while their cluster is forming to
     /// replace the bucket.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "bucket", default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<ArbiterBucket>,
     /// The bucket that was the arbiter before a recovery. It stays here until the home has *closed* that arbiter, after which the
     /// arbiter never grants the home's lease again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "abandoned_bucket",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub abandoned_bucket: Option<ArbiterBucket>,
     /// The last `meridian recover`.
-    #[serde(default)]
+    #[serde(rename = "recovery", default)]
     pub recovery: Option<Recovery>,
     /// The machine on which the last `meridian recover` ran.
-    #[serde(default)]
+    #[serde(rename = "recovered_by", default)]
     pub recovered_by: Option<RecoveryAuthor>,
     /// A random number for each of the last removals of hubs. The removed hub never learns the number, so it cannot forge a
     /// record that seems to include its own removal.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "removal_ids", default, skip_serializing_if = "Vec::is_empty")]
     pub removal_ids: Vec<u64>,
     /// The ids of the tokens that were revoked last.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        rename = "revoked_tokens",
+        default,
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub revoked_tokens: Vec<String>,
     /// The last versions that have called for new secrets.
-    #[serde(default)]
+    #[serde(rename = "rotations", default)]
     pub rotations: Rotations,
     /// Whether a rotation of the root has begun without an operator's command. The operator has then not been shown the new root, which
     /// clients need, nor the archive's new key.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "is_rotation_unannounced",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub is_rotation_unannounced: bool,
     /// The last generations of each site whose cluster was replaced, by region. A generation is the record's version at the replacement,
     /// and maps to the newest epoch before that replacement.
-    #[serde(default)]
+    #[serde(rename = "site_generations", default)]
     pub site_generations: BTreeMap<String, BTreeMap<i64, Epoch>>,
     /// The generation of the arbiter's cluster, which every recovery replaces.
-    #[serde(default)]
+    #[serde(rename = "arbiter_generation", default)]
     pub arbiter_generation: i64,
     /// The certificates of clients.
-    #[serde(default, skip_serializing_if = "Clients::is_empty")]
+    #[serde(rename = "clients", default, skip_serializing_if = "Clients::is_empty")]
     pub clients: Clients,
     /// The CAs that the hubs share.
-    #[serde(default, skip_serializing_if = "Authorities::is_empty")]
+    #[serde(
+        rename = "authorities",
+        default,
+        skip_serializing_if = "Authorities::is_empty"
+    )]
     pub authorities: Authorities,
     /// The last version that has revoked something or replaced a root.
-    #[serde(default)]
+    #[serde(rename = "access_version", default)]
     pub access_version: i64,
     /// The version of the record after which the sites' etcd members must have started. A revocation needs a restart, because a running
     /// etcd keeps its connections and its root. See [`Self::restart_version`].
-    #[serde(default)]
+    #[serde(rename = "site_restart", default)]
     pub site_restart: i64,
     /// The version of the record after which the arbiter's members must have started.
-    #[serde(default)]
+    #[serde(rename = "arbiter_restart", default)]
     pub arbiter_restart: i64,
     /// Whether `meridian leave --all` has ended the installation. Its remaining machines then run only their etcd members.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "has_ended",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub has_ended: bool,
 }
 
 impl Record {
-    /// The format of this release.
-    pub const FORMAT: u32 = 1;
+    /// The newest value of [`Self::format`] that this release reads.
+    pub const FORMAT: u32 = format::FORMAT.newest();
 
     /// Whether this record replaces `other`. A record with a later recovery replaces all records that the former home has made.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {

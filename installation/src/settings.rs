@@ -11,6 +11,7 @@
 
 pub(crate) mod applied;
 pub(crate) mod arbiter;
+pub(crate) mod format;
 pub(crate) mod progress;
 mod secrets;
 
@@ -62,14 +63,21 @@ pub struct SharedSettings(BTreeMap<String, Entry>);
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Entry {
     /// At least the time of the change in Unix milliseconds. Zero for an option of `meridian init`, and negative for a secret.
+    #[serde(rename = "version")]
     version: i64,
     /// Orders changes with the same version.
+    #[serde(rename = "nonce")]
     nonce: u64,
     /// `None` once the key has been unset.
+    #[serde(rename = "value")]
     value: Option<Value>,
     /// Set for a new key of the archive: a hash of the operator's own archive key at that time. The hubs cannot replace the
     /// operator's key, so this shows whether the operator has replaced it since.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "exposed_key",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     exposed_key: Option<Vec<u8>>,
 }
 
@@ -134,6 +142,7 @@ impl Edit {
             if setting.kind != Kind::File {
                 setting.check(key, value).map_err(Error::msg)?;
             }
+            format::check_prefixes(key, value)?;
             let sites: BTreeSet<_> = record.hubs().into_iter().map(|hub| &hub.region).collect();
             ensure!(
                 (key, value.as_str()) != ("move.on_standby_loss", Some("wait")) || sites.len() > 1,
@@ -234,6 +243,7 @@ impl SharedSettings {
                 self.0.insert(name.clone(), new.clone());
             }
         }
+        self.migrate();
         self.drop_old_passwords();
         // Limit the number of unset entries for quotas. Only quotas have an unbounded number of possible names.
         let unset = self.0.iter().filter(|(name, entry)| {

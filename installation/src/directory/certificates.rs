@@ -3,26 +3,29 @@
 //! Several roots can be in use at once: the clients' root, its successor during a rotation, and etcd's current and previous
 //! roots. A machine's certificate chain has a path to each of them, so machines can change over to a new root in any order.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use meridian_runtime::tls::fingerprint;
 use rcgen::PublicKeyData;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{Directory, ETCD_ROOT, ISSUERS, LINK_ROOTS};
+use super::{CERTIFICATE, Directory, ETCD_ROOT, ISSUERS, LINK_ROOTS};
 use crate::{
     authorities::SharedCa,
     clients::{ClientCertificate, Clients, DAY_MS},
     etcd::ARBITER_NAME,
     invitation::placeholder,
-    keys::{HUB_NAME, Key, PublicKey, split_certificates},
-    protocol::hash,
+    keys::{HUB_NAME, Key, PublicKey, check_prefixes, split_certificates},
+    protocol::{HubRequest, hash},
     record::{DEPTH_MAX, Machine, Record, Role},
 };
 
 /// The extension of the files with [`Clients`] that have not been added to the installation's record yet.
 const UNLISTED: &str = "clients";
+
+/// How long a gateway that needs another certificate waits for a hub. The hubs may be starting at the same time.
+const RENEWAL_WAIT: Duration = Duration::from_secs(30);
 
 /// The CA with which a hub issues certificates that clients accept.
 pub(super) struct Issuer {
@@ -138,6 +141,23 @@ impl Directory {
             let id = machine.id().to_string();
             issuer.certify_restricted(&machine.key, &id, &names, &machine.grant.prefixes, now_ms)
         })
+    }
+
+    /// Asks the hubs for a new certificate if this gateway's certificate has other prefixes than the record grants it.
+    ///
+    /// A running node renews its certificate by itself, but a gateway does not start if its protocols need more prefixes than the
+    /// certificate has. If no hub issues a certificate, the gateway keeps the old one, and that check names what it lacks.
+    pub(super) async fn renew_for_grant(&self, me: &Machine) -> Result<()> {
+        let prefixes = &me.grant.prefixes;
+        if prefixes.is_empty() || check_prefixes(&self.read(CERTIFICATE)?, prefixes).is_ok() {
+            return Ok(());
+        }
+        match self.call(&HubRequest::Renew, RENEWAL_WAIT).await {
+            Ok(reply) if check_prefixes(&reply.chain, prefixes).is_ok() => {
+                self.write(CERTIFICATE, reply.chain)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Returns a certificate chain and its key, with which a client counts as the user `root` at a managed etcd.

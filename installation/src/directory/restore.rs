@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_format::Format;
 use meridian_home::cluster::{Credentials, HUB_USER};
 use meridian_revlog::topology;
 use meridian_standby::{bootstrap::Image, leases::extension, reserved};
@@ -25,37 +26,50 @@ use crate::{
     settings::{HUB_PASSWORD, SharedSettings, Values},
 };
 
+const FORMAT: Format = Format::UNMARKED;
+
 /// The cost of password hashes, which is etcd's default.
 const BCRYPT_COST: u32 = 10;
 
 /// Everything that a restore needs besides etcd's data. A backup contains secrets.
 #[derive(Serialize, Deserialize)]
 pub struct Backup {
+    #[serde(rename = "root")]
     root: String,
     /// The key of the CA of the hub that has made the backup. The next two fields are that CA's chain and the chain's length.
+    #[serde(rename = "ca_key")]
     ca_key: String,
+    #[serde(rename = "issuers")]
     issuers: String,
+    #[serde(rename = "depth")]
     depth: u8,
+    #[serde(rename = "endorsement")]
     endorsement: String,
+    #[serde(rename = "client_cas")]
     client_cas: Vec<ClientCa>,
-    #[serde(default)]
+    #[serde(rename = "clients", default)]
     clients: Clients,
     /// Whether etcd must not trust `root`, because a removed hub may have a key under it.
-    #[serde(default)]
+    #[serde(rename = "has_etcd_root", default)]
     has_etcd_root: bool,
+    #[serde(rename = "allows_password_clients")]
     allows_password_clients: bool,
     /// The present and former machines whose certificates etcd would accept.
+    #[serde(rename = "machines")]
     machines: Vec<Machine>,
+    #[serde(rename = "settings")]
     settings: SharedSettings,
 }
 
 impl Backup {
     /// Reads a result of [`Driver::backup`](crate::Driver::backup).
     pub fn parse(text: &str) -> Result<Self> {
-        // Drop the parser's message, because it may quote a secret.
-        serde_json::from_str(text).ok().context(
-            "cannot read the settings and CAs in the archive. Use the release that has written it",
-        )
+        let mut backup: Self = FORMAT.decode(text.as_bytes()).map_err(|error| {
+            let name = "the archive's copy of the settings and CAs";
+            anyhow!(error.explain(name, "Restore an earlier revision"))
+        })?;
+        backup.settings.migrate();
+        Ok(backup)
     }
 
     /// The key of the root CA.
@@ -152,6 +166,7 @@ impl Directory {
         let mut warnings = Vec::new();
         match backup {
             Some(mut old) => {
+                old.settings.migrate_for(&image.records);
                 warnings.extend(old.settings.detach(record.archive.is_some()));
                 let lost = old
                     .machines
@@ -224,17 +239,18 @@ fn hub_login(values: &Values) -> Option<(String, String)> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::path::Path;
 
     use meridian_home::cluster::Users;
-    use meridian_keyspace::Revision;
+    use meridian_keyspace::{LeaseId, Revision, record::Fields};
 
     use super::*;
     use crate::{
         directory::ISSUERS,
         etcd::files::Origin,
-        record::{Restore, tests::machine},
+        record::{Restore, format::tests::in_format_1, tests::machine},
+        settings::format::tests::{stored, words},
     };
 
     fn image() -> Image {
@@ -247,7 +263,20 @@ mod tests {
         }
     }
 
-    async fn restored(path: &Path, id: u64, backup: Option<Backup>) -> Result<Directory> {
+    pub(crate) async fn restored(
+        path: &Path,
+        id: u64,
+        backup: Option<Backup>,
+    ) -> Result<Directory> {
+        restored_with(path, id, backup, image()).await
+    }
+
+    async fn restored_with(
+        path: &Path,
+        id: u64,
+        backup: Option<Backup>,
+        image: Image,
+    ) -> Result<Directory> {
         std::fs::create_dir(path)?;
         let dir = Directory::new(path)?;
         let key = Key::generate()?;
@@ -270,7 +299,7 @@ mod tests {
             }),
             ..Record::default()
         };
-        dir.restore(record, backup, image()).await?;
+        dir.restore(record, backup, image).await?;
         Ok(dir)
     }
 
@@ -328,6 +357,47 @@ mod tests {
             let login = Credentials::new(user, password);
             assert!(image.users.has_root_login(&login).await);
         }
+        Ok(())
+    }
+
+    const OLD_SETTINGS: &str =
+        "gateway.consul.acl.default_policy=deny quotas.all.prefix=meridian/v1/consul/";
+    const MIGRATED_SETTINGS: &str = "gateway.acl.default_policy=deny gateway.consul.http=127.0.0.1:8500 quotas.all.prefix=meridian/v1/c";
+
+    #[tokio::test]
+    async fn restore_of_format_1_keeps_its_acls_and_quotas() -> Result<()> {
+        let temp = tempfile::tempdir()?;
+        let old = restored(&temp.path().join("old"), 0, None).await?;
+        let mut backup: serde_json::Value = serde_json::from_str(&old.backup()?)?;
+        backup["settings"] = serde_json::from_str(&stored(OLD_SETTINGS))?;
+        let backup = Backup::parse(&backup.to_string())?;
+        let mut image = image();
+        image.records.push(meridian_keyspace::Record::new(Fields {
+            key: b"meridian/v1/consul/acl/settings",
+            value: b"{}",
+            create_revision: image.revision,
+            mod_revision: image.revision,
+            version: 1,
+            lease: LeaseId::NONE,
+        }));
+        let new = restored_with(&temp.path().join("new"), 1, Some(backup), image).await?;
+        assert_eq!(words(&new.settings()?.without_secrets()), MIGRATED_SETTINGS);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn settings_are_migrated_before_the_record_stops_showing_their_format() -> Result<()> {
+        let temp = tempfile::tempdir()?;
+        let dir = restored(&temp.path().join("us"), 0, None).await?;
+        let record = dir.stored_record()?;
+        dir.write("installation.json", in_format_1(&record))?;
+        dir.write("settings.json", stored(OLD_SETTINGS))?;
+        dir.store(&dir.stored_record()?)?;
+        assert_eq!(
+            dir.read("installation.json")?,
+            serde_json::to_string_pretty(&record)?
+        );
+        assert_eq!(words(&dir.settings()?), MIGRATED_SETTINGS);
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_conf::{
     Inherited, Kind, NodeKind, Scheme, Setting, insert, is_within, protocol_tables,
@@ -20,15 +20,14 @@ use meridian_conf::{
 use meridian_home::cluster::HUB_USER;
 use meridian_runtime::unix_ms;
 use meridian_site::BucketAddress;
-use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use super::{CERTIFICATE, Directory, ETCD_ROOT};
+use super::{CERTIFICATE, Directory, ETCD_ROOT, RECORD};
 use crate::{
     default_route::default_address,
     etcd,
     protocol::{HubRequest, hash},
-    record::{Machine, Record, Role},
+    record::{Machine, Record, Role, format::is_format_1},
     settings::{
         ARCHIVE_KEY, FRONTEND_PASSWORD, HUB_PASSWORD, SECRETS, SharedSettings, Values,
         applied::Applied, arbiter::wanted_bucket,
@@ -37,6 +36,9 @@ use crate::{
 
 pub(super) const SETTINGS: &str = "settings.json";
 pub(super) const APPLIED: &str = "settings-applied.json";
+
+/// What to do if one of those two files is damaged.
+const REPAIR: &str = "Move it away. The node then fetches the settings from another hub; without one, apply them again";
 
 /// Precedes each former key in the archive's key file.
 const FORMER_KEY: &str = "\nformer ";
@@ -73,6 +75,8 @@ impl Directory {
         is_usable: impl AsyncFn(&Values) -> bool,
     ) -> Result<()> {
         let (_, me) = self.record()?;
+        self.migrate_settings()?;
+        self.renew_for_grant(&me).await?;
         if !me.state.has_started || !self.has(SETTINGS) {
             self.fetch_settings().await?;
         }
@@ -80,7 +84,7 @@ impl Directory {
         self.store_settings(&settings)?;
         let mut wanted = settings.values_for(&me);
         let mut applied = self
-            .read_json(APPLIED)?
+            .stored_applied()?
             .unwrap_or(Applied::new(wanted.clone()));
         // Skip the check if the node has restarted itself, because it has just checked these settings. A different result
         // now could make it restart for ever.
@@ -137,7 +141,18 @@ impl Directory {
     }
 
     pub(crate) fn settings(&self) -> Result<SharedSettings> {
-        Ok(self.read_json(SETTINGS)?.unwrap_or_default())
+        let stored = self.read_stored(SETTINGS, SharedSettings::decode, REPAIR)?;
+        Ok(stored.unwrap_or_default())
+    }
+
+    /// Migrates the settings of a directory that has format 1. Only the record shows that, so call this before replacing the record.
+    pub(super) fn migrate_settings(&self) -> Result<()> {
+        if self.has(SETTINGS) && self.has(RECORD) && is_format_1(self.read(RECORD)?.as_bytes()) {
+            let mut settings = self.settings()?;
+            settings.migrate_format_1();
+            self.store_settings(&settings)?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::settings`], but on a hub also adds the options of `meridian init` and the secrets that a new
@@ -180,26 +195,15 @@ impl Directory {
     }
 
     pub(crate) fn applied(&self) -> Result<Applied> {
-        Ok(self.read_json(APPLIED)?.unwrap_or_default())
+        Ok(self.stored_applied()?.unwrap_or_default())
     }
 
     pub(crate) fn store_applied(&self, applied: &Applied) -> Result<()> {
         self.write(APPLIED, serde_json::to_vec_pretty(applied)?)
     }
 
-    fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
-        if !self.disk.exists(&self.path(file))? {
-            return Ok(None);
-        }
-        // Drop the parser's message, because it may quote a secret.
-        serde_json::from_str(&self.read(file)?)
-            .ok()
-            .with_context(|| {
-                format!(
-                    "{} is damaged. Move it away. The node then fetches the settings from another hub; without one, apply them again",
-                    self.path(file).display()
-                )
-            })
+    fn stored_applied(&self) -> Result<Option<Applied>> {
+        self.read_stored(APPLIED, Applied::decode, REPAIR)
     }
 
     /// Returns the settings with which the machine runs. This changes no file.
@@ -215,7 +219,7 @@ impl Directory {
     }
 
     fn applied_values(&self, record: &Record, me: &Machine) -> Result<Values> {
-        Ok(match self.read_json::<Applied>(APPLIED)? {
+        Ok(match self.stored_applied()? {
             Some(applied) => applied.values,
             None => self.settings_of_init(record).values_for(me),
         })

@@ -44,10 +44,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PlainCluster {
     /// The number of leases that have got their original TTL back.
+    #[serde(rename = "restored_leases")]
     pub restored_leases: u64,
     /// The hexadecimal ids of the leases that keep their extended TTL, because they have a key of more than 300 KiB.
+    #[serde(rename = "extended_leases")]
     pub extended_leases: Vec<String>,
     /// The number of keys that remain under `meridian/`. They hold the data of the other protocols' clients.
+    #[serde(rename = "kept_keys")]
     pub kept_keys: i64,
 }
 

@@ -57,6 +57,19 @@ pub(crate) enum Origin {
     Restored,
 }
 
+impl Origin {
+    /// The contents of a permit.
+    fn stored_name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::Snapshot => "Snapshot",
+            Self::OwnData => "OwnData",
+            Self::SetAside => "SetAside",
+            Self::Restored => "Restored",
+        }
+    }
+}
+
 /// Where a replaced data directory goes, which determines what may delete it.
 #[derive(Clone, Copy)]
 pub(crate) enum Aside {
@@ -172,7 +185,7 @@ impl MemberFiles {
         if has_data || self.permit(generation).is_some() {
             return Ok(());
         }
-        self.write(&permit_file(generation), &format!("{origin:?}"))
+        self.write(&permit_file(generation), origin.stored_name())
     }
 
     pub(crate) fn permit(&self, generation: i64) -> Option<Origin> {
@@ -184,7 +197,7 @@ impl MemberFiles {
             Origin::SetAside,
             Origin::Restored,
         ];
-        all.into_iter().find(|origin| format!("{origin:?}") == text)
+        all.into_iter().find(|origin| origin.stored_name() == text)
     }
 
     pub(crate) fn drop_permit(&self, generation: i64) -> Result<()> {
@@ -212,7 +225,7 @@ impl MemberFiles {
             return Ok(());
         }
         self.finish_restore(generation)?;
-        self.write(&permit_file(generation), &format!("{:?}", Origin::Snapshot))
+        self.write(&permit_file(generation), Origin::Snapshot.stored_name())
     }
 
     pub(crate) fn save_others(&self, others: &[HostPort]) -> Result<()> {

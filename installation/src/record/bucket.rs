@@ -14,10 +14,13 @@ use crate::keys::PublicKey;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArbiterBucket {
     /// Where the bucket is.
+    #[serde(rename = "address")]
     pub address: BucketAddress,
     /// The name of the object. The name is random, so that no other installation and no other generation uses the same object.
+    #[serde(rename = "object")]
     pub object: String,
     /// The version of the record that has made this object the arbiter, or zero before that.
+    #[serde(rename = "generation")]
     pub generation: i64,
 }
 

@@ -39,18 +39,20 @@ pub(crate) const FUTURE_MS_MAX: i64 = 1_000 * 365 * 86_400_000;
 /// The removal of a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Removal {
+    #[serde(rename = "key")]
     pub(crate) key: PublicKey,
+    #[serde(rename = "is_stolen")]
     pub(crate) is_stolen: bool,
 }
 
 /// Why a machine is no longer part of its installation.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case")]
 pub enum Departure {
     /// The machine has left, or an operator has removed it.
     #[error(
         "this machine was removed from the installation. To use it again, join with an empty directory"
     )]
+    #[serde(rename = "removed")]
     Removed,
     /// A recovery has started from a record without the machine. The value is the directory of the machine's etcd members.
     #[error(
@@ -58,17 +60,20 @@ pub enum Departure {
          of acknowledged writes, and join with another --dir",
         .0.display()
     )]
+    #[serde(rename = "left_out")]
     LeftOut(PathBuf),
     /// The machine has left because of `site.size`, or is a transient gateway that is about to join at a new address.
     #[error(
         "this machine has left the installation, because its site had more machines than site.size. To let it join again, \
          start it with a token"
     )]
+    #[serde(rename = "surplus")]
     Surplus,
     /// `meridian leave --all` has ended the installation, and has kept the cluster of the machine's site.
     #[error(
         "the installation has ended, and this machine's site has left plain etcd behind. `{leave_all}` shows how to use that", leave_all = Advice::LeaveAll
     )]
+    #[serde(rename = "ended")]
     Ended,
 }
 
@@ -77,6 +82,8 @@ pub enum Departure {
 pub(crate) enum InvalidSuccessor {
     #[error("its versions or epochs are implausible")]
     Implausible,
+    #[error("it {0}. Upgrade this machine")]
+    Format(#[from] meridian_format::FormatError),
     #[error("it lacks the removal of a hub, which may have made it")]
     LacksRemoval,
     #[error("it follows a recovery on {0}, which was removed")]
@@ -88,7 +95,9 @@ pub(crate) enum InvalidSuccessor {
 /// Proves on which machine an operator has run `meridian recover`, however often the record has changed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryAuthor {
+    #[serde(rename = "key")]
     key: PublicKey,
+    #[serde(rename = "signature")]
     signature: String,
 }
 
@@ -495,6 +504,7 @@ impl Record {
         missed: &[Removal],
         now: i64,
     ) -> Result<(), InvalidSuccessor> {
+        new.check_format()?;
         let ends_too_early = new.has_ended && !new.is_one_site();
         if !new.has_usable_counters(now) || new.format < self.format || ends_too_early {
             return Err(InvalidSuccessor::Implausible);

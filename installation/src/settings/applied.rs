@@ -15,19 +15,26 @@ const TRIAL_STARTS_MAX: u32 = 3;
 /// What a machine stores about its settings.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Applied {
+    #[serde(rename = "values")]
     pub(crate) values: Values,
     /// Set until the node has been seen to work with `values`.
+    #[serde(rename = "trial")]
     pub(crate) trial: Option<Trial>,
     /// Set from the beginning of a restart in a rollout until the node serves again.
+    #[serde(rename = "restart")]
     pub(crate) restart: Option<Restart>,
     /// The digest of the settings that have last failed on this machine, and why they have failed.
+    #[serde(rename = "failure")]
     failure: Option<(Digest, String)>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Trial {
+    #[serde(rename = "previous")]
     pub(crate) previous: Values,
+    #[serde(rename = "digest")]
     digest: Digest,
+    #[serde(rename = "starts")]
     starts: u32,
 }
 
@@ -35,8 +42,10 @@ pub(crate) struct Trial {
 pub(crate) struct Restart {
     /// Whether the node served before the restart. If it did not, a failure to serve afterwards says nothing about the new
     /// settings.
+    #[serde(rename = "was_serving")]
     pub(crate) was_serving: bool,
     /// Whether the home was moved away from this site for the restart.
+    #[serde(rename = "returns_home")]
     pub(crate) returns_home: bool,
 }
 

@@ -16,6 +16,7 @@ const COMPONENTS: &[(&str, &str)] = &[
     ("advice", ""),
     ("bucket", "runtime"),
     ("conf", "runtime"),
+    ("format", ""),
     ("keyspace", ""),
     ("macros", ""),
     ("problems", ""),
@@ -135,7 +136,7 @@ fn may_depend(component: &str, dependency: &str) -> bool {
         Some(names.split(' ').any(|listed| listed == name))
     };
     match dependency.strip_prefix("meridian-") {
-        Some("macros" | "advice") => true,
+        Some("macros" | "advice" | "format") => true,
         Some(ours) => lists(COMPONENTS, component, ours).unwrap_or(TOP_LEVEL.contains(&component)),
         None => lists(RESTRICTED, dependency, component).unwrap_or(true),
     }

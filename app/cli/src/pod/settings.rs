@@ -3,11 +3,13 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_format::Format;
 use meridian_installation::{
-    Directory, Edit, Editor, HubRequest, RolloutProgress, SettingsRequest, split_name,
+    Directory, Edit, Editor, HubRequest, RolloutProgress, SettingsRequest, current_setting_name,
+    split_name,
 };
 use meridian_node::ConfiguredNode;
 use serde::{Deserialize, Serialize};
@@ -21,12 +23,36 @@ use crate::config::{add_table, check_size};
 /// The key of [`Applied`] in the release's state.
 const STATE_KEY: &str = "settings";
 
+const FORMAT: Format = Format::UNMARKED;
+
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Applied {
+    #[serde(rename = "installation")]
     installation: u64,
+    #[serde(rename = "names")]
     names: BTreeSet<String>,
     /// Of the values, and of the files that they name.
+    #[serde(rename = "digest")]
     digest: String,
+}
+
+impl Applied {
+    fn decode(text: &str) -> Result<Self> {
+        let mut applied: Self = FORMAT.decode(text.as_bytes()).map_err(|error| {
+            let name = format!("the key {STATE_KEY:?} of the Secret with the release's state");
+            anyhow!(error.explain(
+                name,
+                "Delete that key. The release then applies its settings again, but unsets none"
+            ))
+        })?;
+        // Otherwise the release would unset a name that no longer exists, and never the setting that has replaced it.
+        applied.names = applied
+            .names
+            .iter()
+            .map(|name| current_setting_name(name))
+            .collect();
+        Ok(applied)
+    }
 }
 
 /// Spares a new installation its first restart.
@@ -43,9 +69,7 @@ pub(super) async fn reconcile(
     values: &Values,
     state: &mut Secret,
 ) -> Result<()> {
-    let last = state
-        .get(STATE_KEY)
-        .and_then(|text| serde_json::from_str::<Applied>(text).ok());
+    let last = state.get(STATE_KEY).map(Applied::decode).transpose()?;
     let Some((edit, applied)) = plan(values, dir.installation_id()?, last.as_ref())? else {
         return Ok(());
     };
@@ -164,5 +188,25 @@ mod tests {
         let (_, applied) = plan(&values, 1, None).unwrap().unwrap();
         std::fs::write(&file, "renewed").unwrap();
         assert!(plan(&values, 1, Some(&applied)).unwrap().is_some());
+    }
+
+    #[test]
+    fn setting_that_the_release_has_made_in_format_1_is_known_by_its_new_name() {
+        let stored = json!({ "installation": 1, "names": ["gateway.consul.acl.default_policy"], "digest": "" });
+        let applied = Applied::decode(&stored.to_string()).unwrap();
+        let renamed = values(json!({ "": { "gateway": { "acl": { "default_policy": "deny" } } } }));
+        let (edit, _) = plan(&renamed, 1, Some(&applied)).unwrap().unwrap();
+        assert_eq!(edit.unset, [""; 0]);
+    }
+
+    #[test]
+    fn newer_or_damaged_state_is_refused() {
+        for (text, fix) in [
+            (r#"{"format": 3}"#, "Run the release"),
+            ("{", "Delete that key"),
+        ] {
+            let error = Applied::decode(text).err().unwrap().to_string();
+            assert!(error.contains(fix), "{error}");
+        }
     }
 }
