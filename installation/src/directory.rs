@@ -27,7 +27,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use meridian_advice::Advice;
-use meridian_format::FormatError;
+use meridian_format::{Format, FormatError};
 use meridian_link::{member_line, route::Router};
 use meridian_runtime::{address::HostPort, tls::Identity, unix_ms};
 use rcgen::PublicKeyData;
@@ -72,10 +72,13 @@ const LINK_MEMBERS: &str = "members";
 const ETCD_CRL: &str = "etcd.crl";
 
 /// The secret of the reusable token with which a gateway joins again after it was dropped from the record.
-pub(crate) const TOKEN: &str = "token.json";
+const TOKEN: &str = "token.json";
 
 /// Exists once the machine has left, and contains its [`Departure`].
 const REMOVED: &str = "removed";
+
+/// The format of the JSON files that this module and its submodules own. The record and the settings have their own.
+const FORMAT: Format = Format::UNMARKED;
 
 /// The removals and revocations that this machine enforces although its record lacks them.
 ///
@@ -217,15 +220,40 @@ impl Directory {
         }
     }
 
+    /// Returns what [`Self::keep_token`] has stored.
+    pub(crate) fn token_secret(&self) -> Result<Option<Vec<u8>>> {
+        let repair = "Delete it, and start the node with its token";
+        self.read_stored(TOKEN, |json| FORMAT.decode(json), repair)
+    }
+
+    /// Fails if a file is damaged or from a later release. A start needs some files only later, or only after a fault.
+    fn check_files(&self) -> Result<()> {
+        let (record, me) = self.record()?;
+        self.missed(&record)?;
+        self.token_secret()?;
+        self.resolved()?;
+        let repair = format!(
+            "The machine has left the installation. Run `{}` with an empty directory",
+            Advice::Join
+        );
+        self.read_stored(REMOVED, |json| FORMAT.decode::<Departure>(json), repair)?;
+        for kind in [Kind::Site, Kind::Arbiter] {
+            MemberFiles::new(&self.disk, &self.path("etcd"), kind)
+                .check(record.generation(kind, &me.region))?;
+        }
+        Ok(())
+    }
+
     /// Whether a node has ever started here.
     pub(crate) fn has_run(&self) -> bool {
         self.has(settings::APPLIED) || self.has("site")
     }
 
-    /// Returns why the machine is no longer part of the installation, if so.
+    /// Returns why the machine is no longer part of the installation, if so. An unknown reason counts as a removal, after which
+    /// the node neither starts nor deletes anything.
     pub fn departure(&self) -> Option<Departure> {
         let stored = self.disk.read(&self.path(REMOVED)).ok()?;
-        Some(serde_json::from_slice(&stored).unwrap_or(Departure::Removed))
+        Some(FORMAT.decode(&stored).unwrap_or(Departure::Removed))
     }
 
     /// Keeps the node from starting again.
@@ -346,8 +374,9 @@ impl Directory {
     }
 
     /// Returns what [`Self::set_address`] has stored.
-    pub(crate) fn address(&self) -> Option<Address> {
-        serde_json::from_str(&self.read(ADDRESS).ok()?).ok()
+    pub(crate) fn address(&self) -> Result<Option<Address>> {
+        let repair = "Delete it. If the machine's address has changed, pass the new one again";
+        self.read_stored(ADDRESS, |json| FORMAT.decode(json), repair)
     }
 
     fn with_own_address(&self, record: &Record) -> Result<Record> {
@@ -357,7 +386,7 @@ impl Directory {
             .machines
             .iter_mut()
             .find(|machine| machine.key == key);
-        if let Some((me, address)) = me.zip(self.address()) {
+        if let Some((me, address)) = me.zip(self.address()?) {
             *me = address.assign_to(me);
         }
         Ok(record)
@@ -382,12 +411,13 @@ impl Directory {
         limit: Duration,
     ) -> Result<Reply, Refusal> {
         let (mut record, me) = self.record().map_err(Refusal::unavailable)?;
+        let missed = self.missed(&record).map_err(Refusal::unavailable)?;
         if record.hubs().len() > 1 {
             record
                 .machines
                 .retain(|machine| Some(machine.id().to_string().as_str()) != suspect);
         }
-        let mut hubs = record.hubs_for(&me, &self.missed(&record).removals);
+        let mut hubs = record.hubs_for(&me, &missed.removals);
         if matches!(request, HubRequest::Leave) {
             // Ask the machine's own hub first, because only that hub can hand its roles over before the machine leaves.
             hubs.sort_by_key(|(_, key)| key.as_ref() != Some(&me.key));
@@ -444,7 +474,7 @@ impl Directory {
         let is_newer = record.supersedes(&stored);
         if is_newer {
             let checked =
-                stored.check_successor(&record, &self.missed(&stored).removals, unix_ms());
+                stored.check_successor(&record, &self.missed(&stored)?.removals, unix_ms());
             checked.context("the record there is refused")?;
             self.store(&record)?;
         }
@@ -512,9 +542,14 @@ impl Directory {
         self.migrate_settings()?;
         let record = &self.with_own_address(stored)?;
         let me = self.own_entry(record)?;
+        // A file that cannot be read must not be replaced, because it may have removals that `stored` lacks.
+        if self.has(RECORD) {
+            self.stored_record()?;
+        }
+        let mut missed = self.missed(record)?;
+        // The record of an interrupted command may not list this machine's key.
         let old = self.record().ok();
         self.grant_permits(record, me, old.as_ref())?;
-        let mut missed = self.missed(record);
         if let Some((old, _)) = &old {
             let before = missed.clone();
             missed.removals.extend(
@@ -569,7 +604,7 @@ impl Directory {
 
     /// Like [`Self::store`], but does not carry over the removals and revocations that only the previous record has.
     pub(crate) fn reset(&self, record: &Record) -> Result<()> {
-        let missed = self.missed(record);
+        let missed = self.missed(record)?;
         self.store(record)?;
         self.store_missed(&missed)?;
         self.store(record)
@@ -585,11 +620,16 @@ impl Directory {
     }
 
     /// Returns the removals and revocations that this node enforces, and that `record` lacks.
-    pub(crate) fn missed(&self, record: &Record) -> Missed {
-        let text = self.disk.read(&self.path(MISSED)).unwrap_or_default();
-        let mut missed: Missed = serde_json::from_slice(&text).unwrap_or_default();
+    pub(crate) fn missed(&self, record: &Record) -> Result<Missed> {
+        let repair = format!(
+            "It lists removed machines and revoked tokens. Delete it, and if `{}` or `{}` then shows one of them, remove or revoke it again",
+            Advice::Status,
+            Advice::TokenList
+        );
+        let stored = self.read_stored(MISSED, |json| FORMAT.decode(json), repair)?;
+        let mut missed: Missed = stored.unwrap_or_default();
         missed.retain_for(record);
-        missed
+        Ok(missed)
     }
 
     pub(crate) fn store_missed(&self, missed: &Missed) -> Result<()> {

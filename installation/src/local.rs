@@ -22,6 +22,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use meridian_advice::Advice;
+use meridian_format::FormatError;
 use meridian_home::Durability;
 use meridian_keyspace::Revision;
 use meridian_problems::Problem;
@@ -108,7 +109,7 @@ pub struct LocalRecord {
     second_home: parking_lot::Mutex<Option<(Problem, Instant)>>,
 }
 
-/// The value in etcd.
+/// The value in etcd. It is the same for all formats of the record, so that a hub can verify a record that it cannot read.
 #[derive(Serialize, Deserialize)]
 struct Signed {
     #[serde(rename = "record")]
@@ -129,7 +130,7 @@ impl LocalRecord {
             key: dir.key(Directory::NODE_KEY)?,
             root: dir.root()?,
             record: watch::Sender::new(Arc::new(dir.stored_record()?)),
-            missed: dir.missed(&dir.stored_record()?).into(),
+            missed: dir.missed(&dir.stored_record()?)?.into(),
             refused: Default::default(),
             changing: Mutex::default(),
             proposal: Default::default(),
@@ -286,7 +287,7 @@ impl LocalRecord {
             .find(|machine| machine.id().to_string() == id);
         let target = target.filter(|machine| machine.key != self.me.key);
         let target = target.with_context(|| format!("there is no other machine {id}"))?;
-        let mut missed = self.dir.missed(record);
+        let mut missed = self.dir.missed(record)?;
         missed.removals.retain(|removal| removal.key != target.key);
         missed.removals.push(Removal {
             key: target.key.clone(),
@@ -467,7 +468,7 @@ impl LocalRecord {
         old.check_successor(new, &self.missed_removals(), self.now())?;
         if new.machine(&self.me.key).is_some() {
             self.dir.store(new)?;
-            *self.missed.lock() = self.dir.missed(new);
+            *self.missed.lock() = self.dir.missed(new)?;
         }
         Ok(())
     }
@@ -539,14 +540,23 @@ impl LocalRecord {
 
     /// Adopts the record in etcd if it is newer and a hub has signed it. Returns the key's mod revision.
     ///
-    /// Any other value is ignored, and the next change overwrites it. So a client that can write the key cannot block
-    /// changes that way.
+    /// Fails if a hub has signed a record in a newer format. Any other value is ignored, and the next change overwrites it. So a
+    /// client that can write the key cannot block changes that way.
     pub(crate) async fn read(&self, hub: &dyn Hub, durability: Durability) -> Result<Revision> {
         let Some((value, revision)) = hub.read_record(durability).await? else {
             return Ok(Revision::ZERO);
         };
-        if let Ok(signed) = serde_json::from_slice::<Signed>(&value)
-            && let Ok(record) = Record::decode(signed.record.as_bytes())
+        let Ok(signed) = serde_json::from_slice::<Signed>(&value) else {
+            return Ok(revision);
+        };
+        let key = crate::record::KEY.escape_ascii();
+        let decoded = Record::decode(signed.record.as_bytes());
+        if let Err(error @ FormatError::Newer { .. }) = decoded
+            && self.may_raise_format(&signed)
+        {
+            bail!("{key} {error}. Upgrade this machine");
+        }
+        if let Ok(record) = decoded
             && record.supersedes(&self.get())
         {
             let reason = match self.check_signer(&signed).map(|()| self.adopt(record)) {
@@ -556,10 +566,18 @@ impl LocalRecord {
                 Err(reason) => reason.to_string(),
             };
             planted!(StopsAtAForgedRecord, bail!(reason));
-            let key = crate::record::KEY.escape_ascii();
             tracing::warn!("ignored the value of {key}: {reason}");
         }
         Ok(revision)
+    }
+
+    /// Whether a record that this hub cannot read has to stay in etcd.
+    ///
+    /// It blocks every change, also the removal of a stolen hub that has signed it. That hub is locked out first. Its thief can
+    /// certify further keys, so from then on only the listed hubs count.
+    fn may_raise_format(&self, signed: &Signed) -> bool {
+        let is_listed = self.get().machine(&signed.hub).is_some();
+        self.check_signer(signed).is_ok() && (is_listed || self.missed_removals().is_empty())
     }
 
     fn check_signer(&self, signed: &Signed) -> Result<()> {
@@ -651,11 +669,11 @@ impl LocalRecord {
     pub(crate) fn reset(&self, new: Record) -> Result<()> {
         let mut result = Ok(());
         let replace = |old: &mut Arc<Record>| {
-            result = self.dir.reset(&new);
-            if result.is_ok() {
-                *self.missed.lock() = self.dir.missed(&new);
+            result = self.dir.reset(&new).and_then(|()| {
+                *self.missed.lock() = self.dir.missed(&new)?;
                 *old = Arc::new(new);
-            }
+                Ok(())
+            });
             result.is_ok()
         };
         blocking(|| self.record.send_if_modified(replace));

@@ -134,7 +134,7 @@ fn regions_of(record: &Record) -> BTreeSet<&str> {
 
 impl Edit {
     /// Checks each name and value by itself.
-    fn check(&self, record: &Record) -> Result<()> {
+    fn check(&self, record: &Record, stored: &SharedSettings) -> Result<()> {
         let regions = regions_of(record);
         for (name, value) in &self.set {
             let (region, key) = split_name(name);
@@ -160,8 +160,13 @@ impl Edit {
             }
         }
         let paths = self.unset.iter().map(|name| split_name(name).1);
+        // A stored key can be unset even if this release does not know it.
+        let is_stored = |path: &str| {
+            !is_within(path, SECRETS)
+                && stored.present().any(|(name, _)| split_name(name).1 == path)
+        };
         paths
-            .filter(|path| !path.is_empty())
+            .filter(|path| !path.is_empty() && !is_stored(path))
             .try_for_each(Setting::check_path)
             .map_err(Error::msg)
     }
@@ -268,7 +273,7 @@ impl SharedSettings {
         is_retry: bool,
         now: i64,
     ) -> Result<Vec<Difference>> {
-        edit.check(record)?;
+        edit.check(record, self)?;
         for region in edit.unset.iter().filter_map(|name| split_name(name).0) {
             ensure!(
                 regions_of(record).contains(region)

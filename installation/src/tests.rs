@@ -11,6 +11,7 @@
 //! - `access` revokes clients and machines, and rotates the root.
 //! - `requests` sends every request with every kind of key.
 //! - `theft` lets a thief use a machine's keys before and after its removal.
+//! - `formats` gives a machine files and records that it does not understand.
 //! - `real_hubs` has a few runs with real hubs instead of the model.
 //! - `planted` switches deliberate bugs on, to prove that these tests find bugs.
 //!
@@ -21,6 +22,7 @@ mod access;
 mod crashes;
 mod disk;
 mod etcd;
+mod formats;
 mod gateways;
 mod hubs;
 mod liveness;

@@ -140,8 +140,10 @@ impl Deref for CurrentConfig {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Recovery {
     /// The region that becomes the home.
+    #[serde(rename = "home")]
     pub home: String,
     /// The epoch that the new home starts.
+    #[serde(rename = "epoch")]
     pub epoch: Epoch,
 }
 

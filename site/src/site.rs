@@ -126,7 +126,9 @@ impl Site {
         clusters: Clusters,
         threads: Threads,
     ) -> Result<Arc<Self>, StartError> {
-        let saved = StateDir::new(&config).record().await?;
+        let state = StateDir::new(&config);
+        state.check_formats()?;
+        let saved = state.record().await?;
         let lock = lock_state_dir(&config.state_dir)?;
         let parts = Parts::start(config, uplink, clusters, threads)?;
         let Parts {

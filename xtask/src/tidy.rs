@@ -44,6 +44,13 @@ const NEUTRAL: &[&str] = &[
     "installation/",
 ];
 
+/// The migrations from format 1, which must spell out the names that this format has stored.
+const FORMER_NAMES: &[&str] = &[
+    "installation/src/moved_keys.rs",
+    "installation/src/record/format.rs",
+    "installation/src/settings/format.rs",
+];
+
 /// The features that `xtask/features` turns on, also in `cargo build --release`.
 const TEST_FEATURES: &[&str] = &["feature = \"simulation\"", "feature = \"testing\""];
 
@@ -154,7 +161,8 @@ fn check_neutral(sources: &BTreeMap<String, String>) -> Vec<String> {
         .collect();
     let neutral = sources
         .iter()
-        .filter(|(path, _)| NEUTRAL.iter().any(|prefix| path.starts_with(prefix)));
+        .filter(|(path, _)| NEUTRAL.iter().any(|prefix| path.starts_with(prefix)))
+        .filter(|(path, _)| !FORMER_NAMES.contains(&path.as_str()));
     let problems = neutral.filter_map(|(path, text)| {
         let text = text.to_lowercase().replace("consult", "");
         let name = protocols.iter().find(|name| text.contains(**name))?;

@@ -154,8 +154,10 @@ impl HostReport {
 #[serde(default)]
 pub struct Journal {
     /// The moves that this hub performed, without their steps.
+    #[serde(rename = "moves")]
     pub moves: Vec<MoveStatus>,
     /// When each epoch began, in Unix seconds.
+    #[serde(rename = "epochs")]
     pub epochs: BTreeMap<Epoch, u64>,
 }
 

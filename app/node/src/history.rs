@@ -1,8 +1,8 @@
 //! Records a node's past: the samples for the charts, and the moves of its site.
 
 use std::{
-    fs,
-    path::PathBuf,
+    fs, io,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -11,18 +11,27 @@ use meridian_admin::{
     Journal, MOVES_MAX, NodeStatus,
     history::{SAMPLE_SECONDS, Sample},
 };
+use meridian_format::Format;
 use meridian_revlog::Epoch;
 use meridian_runtime::{replace_file, telemetry::requests::RequestTotals, unix_secs, unix_time};
 use meridian_site::MoveStatus;
 
 use crate::{metrics, status::Components};
 
+const JOURNAL_FORMAT: Format = Format::UNMARKED;
+
 /// Takes a sample in every interval. Never returns.
-pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>) {
-    let stored = journal_file
-        .as_ref()
-        .and_then(|file| serde_json::from_slice(&fs::read(file).ok()?).ok());
-    let mut journal: Journal = stored.unwrap_or_default();
+pub(crate) async fn record(node: Arc<Components>, mut journal_file: Option<PathBuf>) {
+    let mut journal = Journal::default();
+    match journal_file.as_deref().map(read_journal) {
+        Some(Ok(stored)) => journal = stored,
+        // The journal only observes, so the node runs without it.
+        Some(Err(error)) => {
+            tracing::error!(error, "moves are not recorded");
+            journal_file = None;
+        }
+        None => {}
+    }
     let mut previous = (Instant::now(), Sample::default());
     let mut last_epoch = None;
     let mut counted_epoch = Epoch::ZERO;
@@ -62,6 +71,16 @@ pub(crate) async fn record(node: Arc<Components>, journal_file: Option<PathBuf>)
         let now = unix_time().as_millis() as u64;
         let interval = SAMPLE_SECONDS * 1000;
         tokio::time::sleep(Duration::from_millis(interval - now % interval)).await;
+    }
+}
+
+fn read_journal(file: &Path) -> Result<Journal, String> {
+    match fs::read(file) {
+        Ok(json) => JOURNAL_FORMAT
+            .decode(&json)
+            .map_err(|error| error.explain(file.display(), "Delete it, and restart the node")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Journal::default()),
+        Err(error) => Err(format!("cannot read {}: {error}", file.display())),
     }
 }
 
@@ -105,4 +124,20 @@ fn update_journal(
         epochs.pop_first();
     }
     is_changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_journal_counts_as_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("moves.json");
+        assert!(read_journal(&file).unwrap().moves.is_empty());
+        for (contents, problem) in [(r#"{"format": 3}"#, "has format 3"), ("{", "is damaged")] {
+            fs::write(&file, contents).unwrap();
+            assert!(read_journal(&file).unwrap_err().contains(problem));
+        }
+    }
 }

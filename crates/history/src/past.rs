@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct Stamp {
     /// When a node first saw the revision, in milliseconds since 1970.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "time_ms", skip_serializing_if = "Option::is_none")]
     pub time_ms: Option<u64>,
     /// Who made it.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "author", skip_serializing_if = "Option::is_none")]
     pub author: Option<Author>,
 }
 

@@ -55,10 +55,14 @@ pub struct Former<'a> {
 /// The line of JSON that precedes the value in a copy.
 #[derive(Serialize, Deserialize)]
 struct Header {
+    #[serde(rename = "created")]
     created: i64,
+    #[serde(rename = "written")]
     written: i64,
+    #[serde(rename = "is_deleted")]
     is_deleted: bool,
     /// The time and author of the write that has ended the value.
+    #[serde(rename = "ended")]
     ended: Stamp,
 }
 

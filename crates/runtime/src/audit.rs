@@ -52,16 +52,16 @@ tokio::task_local! {
 #[serde(default)]
 pub struct Author {
     /// The authenticated user.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "user", skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// The client's IP address.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "address", skip_serializing_if = "String::is_empty")]
     pub address: String,
     /// The region of the gateway that the client used.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "region", skip_serializing_if = "String::is_empty")]
     pub region: String,
     /// The name of the client's protocol, or `admin`.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "protocol", skip_serializing_if = "String::is_empty")]
     pub protocol: String,
 }
 

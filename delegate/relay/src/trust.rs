@@ -44,6 +44,9 @@ impl LinkKeyring {
         if !self.has_member_list {
             return true;
         }
+        if validity == Validity::Strict {
+            return self.keys.is_member(signer);
+        }
         let is_known = self.accepted.lock().iter().any(|old| old == message);
         let is_admitted =
             is_known || matches!(validity, Validity::WhenSigned) || self.keys.is_member(signer);
@@ -81,7 +84,7 @@ impl Keyring for LinkKeyring {
             value: signature.value.clone(),
         };
         let valid_at = match validity {
-            Validity::Now => None,
+            Validity::Now | Validity::Strict => None,
             Validity::WhenSigned => Some(signature.time),
         };
         let signer = self.keys.verify(message, &signature, valid_at)?;
@@ -227,6 +230,7 @@ mod tests {
         let record = sign(&us, first());
         assert_eq!(verdicts(&trust, &record), [false, false, true]);
         assert_eq!(verdicts(&trust, &record), [true; 3]);
+        assert!(trust.check(&record, Validity::Strict).is_err());
         let new = sign(&us, Topology { turn: 9, ..first() });
         assert!(trust.check(&new, Validity::Now).is_err());
         let line = member_line_for(&us);

@@ -5,12 +5,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use meridian_runtime::tls::fingerprint;
 use rcgen::PublicKeyData;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{CERTIFICATE, Directory, ETCD_ROOT, ISSUERS, LINK_ROOTS};
+use super::{CERTIFICATE, Directory, ETCD_ROOT, FORMAT, ISSUERS, LINK_ROOTS};
 use crate::{
     authorities::SharedCa,
     clients::{ClientCertificate, Clients, DAY_MS},
@@ -267,8 +267,7 @@ impl Directory {
         now: i64,
     ) -> Result<()> {
         for file in files {
-            let read = || anyhow::Ok(serde_json::from_slice(&self.disk.read(file)?)?);
-            let clients = match read() {
+            let json = match self.disk.read(file) {
                 // The file is gone, because another request has already added its clients.
                 Err(_) if !self.disk.exists(file)? => continue,
                 result => result.with_context(|| {
@@ -278,6 +277,10 @@ impl Directory {
                     )
                 })?,
             };
+            let repair = "Delete it. It lists client certificates and revocations, so repeat those that are then missing";
+            let clients = FORMAT
+                .decode(&json)
+                .map_err(|error| anyhow!(error.explain(file.display(), repair)))?;
             record.add_clients(&clients, now)?;
         }
         Ok(())

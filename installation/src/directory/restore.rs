@@ -250,7 +250,7 @@ pub(crate) mod tests {
         directory::ISSUERS,
         etcd::files::Origin,
         record::{Restore, format::tests::in_format_1, tests::machine},
-        settings::format::tests::{stored, words},
+        settings::format::tests::{MIGRATED_SETTINGS, OLD_KEY, OLD_SETTINGS, stored, words},
     };
 
     fn image() -> Image {
@@ -360,10 +360,6 @@ pub(crate) mod tests {
         Ok(())
     }
 
-    const OLD_SETTINGS: &str =
-        "gateway.consul.acl.default_policy=deny quotas.all.prefix=meridian/v1/consul/";
-    const MIGRATED_SETTINGS: &str = "gateway.acl.default_policy=deny gateway.consul.http=127.0.0.1:8500 quotas.all.prefix=meridian/v1/c";
-
     #[tokio::test]
     async fn restore_of_format_1_keeps_its_acls_and_quotas() -> Result<()> {
         let temp = tempfile::tempdir()?;
@@ -373,7 +369,7 @@ pub(crate) mod tests {
         let backup = Backup::parse(&backup.to_string())?;
         let mut image = image();
         image.records.push(meridian_keyspace::Record::new(Fields {
-            key: b"meridian/v1/consul/acl/settings",
+            key: OLD_KEY,
             value: b"{}",
             create_revision: image.revision,
             mod_revision: image.revision,

@@ -11,7 +11,7 @@ use meridian_link::route::{Peer, PeerKind, Router, Routes, Signer};
 use meridian_runtime::dns;
 use tokio::time::timeout;
 
-use super::{Directory, TOKEN};
+use super::{Directory, FORMAT};
 use crate::{
     disk::blocking,
     invitation::placeholder,
@@ -39,7 +39,7 @@ impl Directory {
     /// Rebuilds the routing table from the stored record, which another process may have changed.
     pub(super) fn load_routes(&self) -> Result<()> {
         let (record, me) = self.record()?;
-        self.set_routes(&record, &me, &self.missed(&record).removals)
+        self.set_routes(&record, &me, &self.missed(&record)?.removals)
     }
 
     pub(super) fn set_routes(
@@ -49,7 +49,7 @@ impl Directory {
         missed: &[Removal],
     ) -> Result<()> {
         if self.router.routes().is_none() {
-            for (name, addresses) in self.resolved() {
+            for (name, addresses) in self.resolved()? {
                 dns::remember(&name, addresses);
             }
         }
@@ -78,8 +78,7 @@ impl Directory {
         // Show the token's ticket to the hubs. A gateway that was dropped from the record would otherwise count as a
         // stranger until it has joined again.
         if me.state.is_transient
-            && let Ok(secret) =
-                serde_json::from_str::<Vec<u8>>(&self.read(TOKEN).unwrap_or_default())
+            && let Some(secret) = self.token_secret()?
         {
             self.router.set_ticket(ticket(&secret));
         }
@@ -102,15 +101,17 @@ impl Directory {
         });
         let resolved: Resolved = join_all(lookups).await.into_iter().flatten().collect();
         blocking(|| {
-            if resolved == self.resolved() {
+            if resolved == self.resolved()? {
                 return Ok(());
             }
             self.write(RESOLVED, serde_json::to_vec(&resolved)?)
         })
     }
 
-    fn resolved(&self) -> Resolved {
-        serde_json::from_str(&self.read(RESOLVED).unwrap_or_default()).unwrap_or_default()
+    pub(super) fn resolved(&self) -> Result<Resolved> {
+        let repair = "Delete it. The node then looks the names up again";
+        let stored = self.read_stored(RESOLVED, |json| FORMAT.decode(json), repair)?;
+        Ok(stored.unwrap_or_default())
     }
 }
 

@@ -12,8 +12,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use base64::{Engine, prelude::BASE64_STANDARD};
+use meridian_advice::Advice;
 use meridian_conf::{
     Inherited, Kind, NodeKind, Scheme, Setting, insert, is_within, protocol_tables,
 };
@@ -74,10 +75,17 @@ impl Directory {
         &self,
         is_usable: impl AsyncFn(&Values) -> bool,
     ) -> Result<()> {
+        self.check_files()?;
         let (_, me) = self.record()?;
         self.migrate_settings()?;
         self.renew_for_grant(&me).await?;
-        if !me.state.has_started || !self.has(SETTINGS) {
+        // The node cannot start with a setting that it does not know, but an operator may have unset it at a hub.
+        let is_refused = self
+            .applied()?
+            .values
+            .keys()
+            .any(|key| find_stored(key).is_err());
+        if !me.state.has_started || !self.has(SETTINGS) || is_refused {
             self.fetch_settings().await?;
         }
         let settings = self.settings_with_secrets(&me)?;
@@ -341,9 +349,7 @@ impl Directory {
             }
         }
         for (key, value) in values {
-            // Skip keys that are not shared settings. A hub must not set what belongs to the machine, such as the programs
-            // that it runs.
-            let Ok(setting) = Setting::find(key) else {
+            let Some(setting) = find_stored(key)? else {
                 continue;
             };
             let resolved = match (setting.kind, setting.port_only(value)) {
@@ -440,6 +446,21 @@ impl Directory {
             set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
         }
         defaults
+    }
+}
+
+/// Looks up a key of the stored settings. Returns `None` for one of the hubs' secrets.
+///
+/// Any other key that is not a shared setting is refused. Running without a setting of another release could turn a protection off.
+/// And a hub must not set what belongs to the machine, such as the programs that it runs.
+fn find_stored(key: &str) -> Result<Option<&'static Setting>> {
+    match Setting::find(key) {
+        Ok(setting) => Ok(Some(setting)),
+        Err(_) if is_within(key, SECRETS) => Ok(None),
+        Err(_) => bail!(
+            "{key}: is stored, but is not a shared setting of this release. Run the release that has stored it, or run `{}`",
+            Advice::ConfigUnset(&key)
+        ),
     }
 }
 

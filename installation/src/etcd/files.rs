@@ -22,7 +22,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use meridian_advice::Advice;
 use meridian_keyspace::Revision;
 use meridian_runtime::address::HostPort;
@@ -141,6 +141,27 @@ impl MemberFiles {
     /// The database file in the data directory `name`.
     pub(crate) fn database(&self, name: &str) -> PathBuf {
         self.path(name).join(DATABASE)
+    }
+
+    /// Fails if a file that decides what happens to the data of a member of `generation` is damaged. The other methods would take
+    /// such a file for a missing one, and could then replace the data.
+    pub(crate) fn check(&self, generation: i64) -> Result<()> {
+        let is_number = |name: &str| self.read(name).parse::<i64>().is_ok();
+        let of_data = format!("{DATA}/generation");
+        let files = [
+            (is_number(&of_data), of_data),
+            (is_number(RESTORED_FOR), RESTORED_FOR.to_owned()),
+            (self.permit(generation).is_some(), permit_file(generation)),
+        ];
+        for (is_valid, name) in files {
+            ensure!(
+                is_valid || !self.exists(&self.path(&name)),
+                "{} is damaged. If another machine has the data, move {} away, and the node fetches the data again. Otherwise restore that file from a backup",
+                self.path(&name).display(),
+                self.dir.display()
+            );
+        }
+        Ok(())
     }
 
     /// Reads the directory for a member of `generation`.

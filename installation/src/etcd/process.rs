@@ -356,8 +356,11 @@ fn admit_version(data: &Path, version: &str) -> Result<()> {
     let file = data.join(NEWEST_VERSION);
     if data.join(DATABASE).exists()
         && let Ok(former) = LocalDisk.read_text(&file)
-        && let Some((from, to)) = minor(&former).zip(minor(version))
+        && let Some(to) = minor(version)
     {
+        let from = minor(&former).with_context(|| {
+            format!("{} is damaged. Check that this etcd is at most one minor version newer than the last one, and delete that file", file.display())
+        })?;
         ensure!(to <= from + 1, unsupported_upgrade(&former, version));
         // An older etcd must not lower the record, because returning to the former version would then count as a skip.
         if to <= from {
@@ -588,5 +591,16 @@ mod tests {
             fs::write(dir.join(GRPC_SOCKET), "").unwrap();
             assert_eq!(allows_sockets(&dir), name == "plain-1", "{name}");
         }
+    }
+
+    #[test]
+    fn damaged_record_of_the_version_is_not_overwritten() {
+        let data = tempfile::tempdir().unwrap();
+        let data = data.path();
+        fs::create_dir_all(data.join(DATABASE)).unwrap();
+        fs::write(data.join(NEWEST_VERSION), "").unwrap();
+        let error = admit_version(data, "3.6.0").unwrap_err().to_string();
+        assert!(error.contains("etcd-version is damaged"), "{error}");
+        assert_eq!(fs::read(data.join(NEWEST_VERSION)).unwrap(), b"");
     }
 }

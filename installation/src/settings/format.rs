@@ -109,9 +109,8 @@ impl SharedSettings {
                 {
                     false
                 }
-                (Some(_), existing) => {
-                    existing.is_none_or(|it| (it.version, it.nonce) < (new.version, new.nonce))
-                }
+                (Some(_), existing) => existing
+                    .is_none_or(|entry| (entry.version, entry.nonce) < (new.version, new.nonce)),
             };
             if is_wanted {
                 self.0.insert(new_name, new);
@@ -268,6 +267,12 @@ pub(crate) mod tests {
 
     const STORED_AT: i64 = 1_700_000_000_000;
     const NOW: i64 = STORED_AT + 100;
+
+    /// A key and settings in format 1, for the tests of a directory.
+    pub(crate) const OLD_KEY: &[u8] = b"meridian/v1/consul/acl/settings";
+    pub(crate) const OLD_SETTINGS: &str =
+        "gateway.consul.acl.default_policy=deny quotas.all.prefix=meridian/v1/consul/";
+    pub(crate) const MIGRATED_SETTINGS: &str = "gateway.acl.default_policy=deny gateway.consul.http=127.0.0.1:8500 quotas.all.prefix=meridian/v1/c";
 
     /// Returns stored settings. Each word is `NAME=VALUE`, or a name that was unset. Later words are later changes.
     pub(crate) fn stored(words: &str) -> String {

@@ -24,8 +24,10 @@ const SET_AFTER: Duration = Duration::from_mins(10);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClockState {
     /// Random. No step lies between two times with the same id.
+    #[serde(rename = "id")]
     pub(crate) id: u64,
     /// How far the bucket's clock was ahead. Zero if the two agreed.
+    #[serde(rename = "skew_ms")]
     pub(crate) skew_ms: i64,
 }
 

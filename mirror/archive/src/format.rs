@@ -29,91 +29,136 @@ const COMPRESSION_LEVEL: i32 = 3;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     /// Random, and the same in all objects of an archive.
+    #[serde(rename = "archive")]
     pub(crate) archive: u64,
     /// Random. The next object has it as `previous`.
+    #[serde(rename = "id")]
     pub(crate) id: u64,
+    #[serde(rename = "previous")]
     pub(crate) previous: u64,
+    #[serde(rename = "writer")]
     pub(crate) writer: String,
     /// The installation that may append. Without one, the archive belongs to the history of its cluster.
+    #[serde(rename = "owner")]
     pub(crate) owner: Option<u64>,
+    #[serde(rename = "installation")]
     pub(crate) installation: Option<InstallationObject>,
+    #[serde(rename = "clock")]
     pub(crate) clock: ClockState,
     /// For how long archivers have written this chain, in monotonic time. Retention and snapshots go by this.
+    #[serde(rename = "uptime_ms")]
     pub(crate) uptime_ms: u64,
     /// Whether the archiver had caught up with the revisions from before its session.
+    #[serde(rename = "is_current")]
     pub(crate) is_current: bool,
     /// When the first and the last of the merged objects were written, in Unix milliseconds.
+    #[serde(rename = "since_ms")]
     pub(crate) since_ms: u64,
+    #[serde(rename = "time_ms")]
     pub(crate) time_ms: u64,
     /// No revision in the body was made later.
+    #[serde(rename = "made_ms")]
     pub(crate) made_ms: u64,
+    #[serde(rename = "cluster_id")]
     pub(crate) cluster_id: u64,
     /// The epoch of `last`.
+    #[serde(rename = "epoch")]
     pub(crate) epoch: Epoch,
+    #[serde(rename = "after")]
     pub(crate) after: i64,
+    #[serde(rename = "last")]
     pub(crate) last: i64,
     /// The highest revision that the archive has ever had.
+    #[serde(rename = "highest")]
     pub(crate) highest: i64,
     /// The uncompressed size of the records.
+    #[serde(rename = "bytes")]
     pub(crate) bytes: usize,
     /// Whether the state at `after` does not follow from the earlier objects.
+    #[serde(rename = "is_break")]
     pub(crate) is_break: bool,
     /// The last objects before which the home lost revisions, each with the last revision that survived. Later
     /// objects repeat them, so that a damaged object cannot make lost revisions look valid.
+    #[serde(rename = "cuts")]
     pub(crate) cuts: Vec<(u64, i64)>,
     /// The last put, and the last deletion after it. They identify the home's history.
+    #[serde(rename = "probes")]
     pub(crate) probes: Vec<Probe>,
+    #[serde(rename = "users")]
     pub(crate) users: Option<UsersObject>,
     /// For how long the archiver had not been able to read the users.
+    #[serde(rename = "users_age_ms")]
     pub(crate) users_age_ms: u64,
     /// The first revision in [`Body::listed`]. It can precede `after`.
+    #[serde(rename = "listed_from")]
     pub(crate) listed_from: Option<i64>,
     /// The snapshots that were completed since the previous object.
+    #[serde(rename = "snapshots")]
     pub(crate) snapshots: Vec<Snapshot>,
 }
 
 /// What a read of one key must return.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Probe {
+    #[serde(rename = "revision")]
     pub(crate) revision: i64,
+    #[serde(rename = "key")]
     pub(crate) key: Vec<u8>,
     /// `None` if the key was deleted.
+    #[serde(rename = "digest")]
     pub(crate) digest: Option<u64>,
 }
 
 /// Refers to an object with the installation's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InstallationObject {
+    #[serde(rename = "id")]
     pub(crate) id: u64,
+    #[serde(rename = "digest")]
     pub(crate) digest: u64,
 }
 
 /// Refers to an object with users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsersObject {
+    #[serde(rename = "id")]
     pub(crate) id: u64,
+    #[serde(rename = "digest")]
     pub(crate) digest: u64,
     /// The users changed after this revision, and before this time.
+    #[serde(rename = "after")]
     pub(crate) after: i64,
+    #[serde(rename = "time_ms")]
     pub(crate) time_ms: u64,
+    #[serde(rename = "uptime_ms")]
     pub(crate) uptime_ms: u64,
 }
 
 /// Refers to the objects with all keys at one revision, in key order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
+    #[serde(rename = "id")]
     pub(crate) id: u64,
+    #[serde(rename = "parts")]
     pub(crate) parts: u32,
+    #[serde(rename = "bytes")]
     pub(crate) bytes: usize,
     /// The object of the chain that ends with `revision`.
+    #[serde(rename = "sequence")]
     pub(crate) sequence: u64,
+    #[serde(rename = "revision")]
     pub(crate) revision: i64,
+    #[serde(rename = "time_ms")]
     pub(crate) time_ms: u64,
+    #[serde(rename = "uptime_ms")]
     pub(crate) uptime_ms: u64,
+    #[serde(rename = "test")]
     pub(crate) test: TestRestore,
     /// The object that the test found damaged.
+    #[serde(rename = "damaged")]
     pub(crate) damaged: Option<String>,
     /// Whether the previous snapshot and the log gave other keys, so that nothing between the two can be restored.
+    #[serde(rename = "differs")]
     pub(crate) differs: bool,
 }
 
@@ -121,12 +166,16 @@ pub(crate) struct Snapshot {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TestRestore {
     /// When it ended, in Unix milliseconds.
+    #[serde(rename = "time_ms")]
     pub time_ms: u64,
     /// The revision.
+    #[serde(rename = "revision")]
     pub revision: i64,
     /// The number of keys at the home.
+    #[serde(rename = "keys")]
     pub keys: u64,
     /// Why it failed, if it did.
+    #[serde(rename = "failure")]
     pub failure: Option<String>,
 }
 
@@ -137,14 +186,19 @@ pub(crate) type KeyBounds = (Vec<u8>, Vec<u8>);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Body {
     /// For each revision: a time, whether it was made then rather than at some earlier time, and its author.
+    #[serde(rename = "stamps")]
     pub(crate) stamps: Vec<(u64, bool, Option<Author>)>,
     /// A revision, a lease that it uses, and that lease's TTL.
+    #[serde(rename = "leases")]
     pub(crate) leases: Vec<(i64, i64, i64)>,
     /// The same for changes in the home's list of leases, which includes those without keys. A lease that has ended
     /// has the TTL zero, and the lease zero starts a new list. A snapshot has the whole list.
+    #[serde(rename = "listed")]
     pub(crate) listed: Vec<(i64, i64, i64)>,
     /// With the auth revision. `None` in an object with users if etcd cannot report them.
+    #[serde(rename = "users")]
     pub(crate) users: Option<(u64, Users)>,
+    #[serde(rename = "installation")]
     pub(crate) installation: Option<String>,
     #[serde(skip)]
     pub(crate) records: Vec<Record>,

@@ -23,6 +23,7 @@ use aws_lc_rs::{
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_bucket::{PrivateCa, connect};
+use meridian_format::Format;
 use meridian_home::CallError;
 use meridian_runtime::tls::{Reloading, TlsError};
 use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
@@ -31,7 +32,10 @@ use tokio::time::timeout;
 
 use crate::format::{Body, Header, parse_log_name, to_json};
 
+/// The last byte is the version of the object's format, as a digit. Every format keeps the prefix and the sealing of the header,
+/// so that a reader can tell a newer object from a damaged one.
 const MAGIC: &[u8; 4] = b"MRA1";
+const FORMAT: Format = Format::new("", (MAGIC[3] - b'0') as u32);
 const SALT_BYTES: usize = 24;
 const PREFIX_BYTES: usize = MAGIC.len() + 1 + SALT_BYTES + 4;
 const TAG_BYTES: usize = 16;
@@ -355,14 +359,25 @@ impl Store {
             let len = u32::from_be_bytes(*object.get(..PREFIX_BYTES)?.last_chunk()?);
             let end = PREFIX_BYTES + len as usize;
             let header = self.unseal(name, object, 0, object.get(PREFIX_BYTES..end)?)?;
-            Some((serde_json::from_slice(&header).ok()?, end))
+            Some((header, end))
         };
         let problem = match (object.strip_prefix(MAGIC), self.has_key) {
             (Some([0, ..]), true) => "is not encrypted, but a key is given",
             (Some([1, ..]), false) => "is encrypted, but no key is given",
             _ => ALTERED,
         };
-        read().ok_or_else(|| ArchiveError::Damaged(name.to_owned(), problem))
+        let damaged = || ArchiveError::Damaged(name.to_owned(), problem);
+        let (header, end) = read().ok_or_else(damaged)?;
+        // The seal covers the version. A newer object must not count as damaged, because readers go on without a damaged object.
+        FORMAT
+            .check(object[MAGIC.len() - 1].saturating_sub(b'0').into())
+            .map_err(|error| {
+                ArchiveError::Invalid(format!(
+                    "in {}, the object {name} {error}. Run the release that has written it",
+                    self.url
+                ))
+            })?;
+        Ok((serde_json::from_slice(&header).map_err(|_| damaged())?, end))
     }
 
     fn unseal(&self, name: &str, object: &[u8], index: u8, part: &[u8]) -> Option<Vec<u8>> {
@@ -483,6 +498,30 @@ mod tests {
         new.get::<()>("later").await?;
         let stolen = old.get::<()>("later").await;
         assert!(matches!(stolen, Err(ArchiveError::Damaged(_, ALTERED))));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn object_of_a_later_release_is_told_from_a_damaged_one() -> Result {
+        let store = Store::new("", Arc::new(InMemory::new()), Some(b"key"));
+        let mut object = store.seal("damaged", &(), Body::default()).await.to_vec();
+        object[3] = b'3';
+        store.create("damaged", &object.clone().into()).await?;
+        let damaged = store.header::<()>("damaged").await;
+        assert!(matches!(damaged, Err(ArchiveError::Damaged(_, ALTERED))));
+
+        object.truncate(PREFIX_BYTES);
+        let mut header = to_json(&());
+        let key = object_key(b"key", "newer", &object);
+        key.seal_in_place_append_tag(nonce(0), Aad::empty(), &mut header)
+            .unwrap();
+        store
+            .create("newer", &[object, header].concat().into())
+            .await?;
+        let newer = store.header::<()>("newer").await;
+        assert!(
+            matches!(newer, Err(ArchiveError::Invalid(text)) if text.contains("newer has format 3"))
+        );
         Ok(())
     }
 }

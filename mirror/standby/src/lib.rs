@@ -41,7 +41,6 @@ pub mod status;
 mod testing;
 pub mod users;
 pub mod verify;
-pub mod versioned;
 
 pub use clusters::{Side, Source, Standby, user_records};
 pub use metrics::METRICS;

@@ -41,7 +41,7 @@ use crate::{
 };
 
 pub use batch::Limits;
-pub use checkpoint::{Checkpoint, CheckpointError, Phase};
+pub use checkpoint::{Checkpoint, Phase};
 pub use context::{LogicalConfig, LogicalError};
 pub use copy::{AffectedKeys, DryRun, dry_run};
 pub use flow::Flow;

@@ -142,6 +142,8 @@ pub enum PromoteError {
              client. Stop that client and run this again"
     )]
     Removed,
+    #[error("{0} {1}. Finish the promotion with the release that has begun it")]
+    Newer(String, meridian_format::FormatError),
     #[error("lease {0} keeps being granted again. Stop the mirror and run this again")]
     Contested(LeaseId),
     #[error("clients keep attaching keys to lease {0}. Stop them and run this again")]
@@ -278,7 +280,9 @@ impl<'a> Promotion<'a> {
     }
 
     async fn read_state(&self) -> Result<(Option<PromotionState>, Revision)> {
-        Ok(with_retries(|| read_promotion(self.standby, &self.key)).await?)
+        let (state, written) = with_retries(|| read_promotion(self.standby, &self.key)).await?;
+        let newer = |error| PromoteError::Newer(self.key.escape_ascii().to_string(), error);
+        Ok((state.transpose().map_err(newer)?, written))
     }
 
     /// Replaces the state that was written at revision `expected`, and returns the stored state. It reads the state back because
@@ -358,8 +362,9 @@ impl<'a> Promotion<'a> {
             return Ok(());
         };
         // If the home was once promoted, its promotion key was mirrored here. That is normal, and
-        // `read_state` skips it because it has another cluster id. Warn about anything else.
-        if self.read_state().await?.0.is_some() || page.count > 1 {
+        // `read_promotion` skips it because it has another cluster id. Warn about anything else.
+        let (state, _) = with_retries(|| read_promotion(self.standby, &self.key)).await?;
+        if state.is_some() || page.count > 1 {
             reserved::report_ignored(PROMOTION, "no promotion has started on this standby");
         }
         let state = PromotionState {

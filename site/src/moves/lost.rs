@@ -71,7 +71,14 @@ pub(crate) async fn preserve(
     let sync = async |path| fs::File::open(path).await?.sync_all().await;
     sync(&*copy).await.map_err(failed)?;
     if let Some(mut reader) = FileReader::open(Cursor::start_of(copy.clone(), base)).await? {
-        while let Some(page) = reader.next().await? {
+        // An operator has to repair the original, not this copy.
+        let in_original = |error| match error {
+            LostTailError::BadLine(_, line, error) => {
+                LostTailError::BadLine(saved.clone(), line, error)
+            }
+            error => error,
+        };
+        while let Some(page) = reader.next().await.map_err(in_original)? {
             next = page
                 .iter()
                 .fold(next, |next, lost| next + i64::from(lost.revision == next));

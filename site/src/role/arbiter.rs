@@ -39,7 +39,7 @@ pub(crate) use self::machine::{Claim, Heartbeat, Progress};
 use self::{
     machine::{ArbiterRequest, Machine, Record, Response},
     round_trip::RoundTrips,
-    store::{Arbiter, CLOSED, Contents, Endpoint, Entry},
+    store::{Arbiter, CLOSED, Contents, Endpoint, Entry, FORMAT},
 };
 use crate::{
     config::{
@@ -824,13 +824,15 @@ async fn read_record(
     if serde_json::from_slice::<&str>(&text).is_ok_and(|word| word == CLOSED) {
         return Ok(Response::Closed);
     }
-    let record = parse(&text, known).ok_or_else(|| {
-        let stolen = match endpoint {
-            Endpoint::Member(_) => "one of its machines",
-            Endpoint::Bucket(_) => "its credentials",
-        };
-        format!("no hub can have written its record, so {stolen} may be stolen")
+    let stolen = match endpoint {
+        Endpoint::Member(_) => "one of its machines",
+        Endpoint::Bucket(_) => "its credentials",
+    };
+    FORMAT.check_marker(&text).map_err(|error| {
+        format!("its record {error}. Upgrade this machine. If no machine has run a later release, {stolen} may be stolen")
     })?;
+    let record = parse(&text, known)
+        .ok_or_else(|| format!("no hub can have written its record, so {stolen} may be stolen"))?;
     Ok(Response::Read(Some(record), version))
 }
 
@@ -867,5 +869,38 @@ mod tests {
             let parsed = parse(value.to_string().as_bytes(), Epoch::new(known));
             assert_eq!(parsed.is_some(), is_accepted, "{written} after {known}");
         }
+    }
+
+    #[tokio::test]
+    async fn newer_entries_at_the_arbiter_are_refused_and_left_alone() {
+        let tasks = meridian_runtime::TaskGroup::root("arbiter");
+        let home = meridian_embedded::EmbeddedHome::start(&tasks);
+        let endpoint = Endpoint::Member(Cluster::new(home, None));
+        // Both entries would also parse as the present format.
+        let newer = serde_json::json!({
+            "format": 3, "home": "eu", "epoch": 1, "lease_ms": 3_000, "in_sync": null, "revision": 0,
+            "claimed": false, "auth": false, "writer": 0, "serial": 0,
+        });
+        let mut versions = Vec::new();
+        for entry in [Entry::Record, Entry::Pause] {
+            let absent = store::Version::Absent;
+            versions.extend(
+                endpoint
+                    .write(7, entry, newer.clone(), &absent)
+                    .await
+                    .unwrap(),
+            );
+        }
+        let pause = crate::role::pause::Pause::open(std::path::Path::new("absent"));
+        pause.set(true);
+        let errors = [
+            read_record(&endpoint, 7, Epoch::FIRST).await.err(),
+            pause.exchange(&endpoint, 7).await.err(),
+        ];
+        for error in errors {
+            assert!(error.unwrap().contains("has format 3"));
+        }
+        assert_eq!(endpoint.read(7, Entry::Pause).await.unwrap().1, versions[1]);
+        tasks.stop(Duration::from_secs(10)).await;
     }
 }

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_format::{Format, FormatError};
 use meridian_runtime::{replace_file, unix_ms, unix_secs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,10 @@ use tokio::{sync::Notify, time::timeout};
 
 use crate::role::arbiter::store::{Contents, Endpoint, Entry};
 
-const FILE: &str = "pause.json";
+pub(super) const FILE: &str = "pause.json";
+
+/// The format of the file, and of the arbiter's entry.
+pub(super) const FORMAT: Format = Format::UNMARKED;
 
 /// How far a setting's `serial` may be ahead of the clock. Without a limit, a forged serial could outrank every later command.
 const AHEAD_MAX_MS: i64 = 86_400_000;
@@ -31,8 +35,10 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Setting {
     /// The Unix time of the command in milliseconds. It is raised above the previous setting's serial if necessary.
+    #[serde(rename = "serial")]
     serial: i64,
     /// The start of the pause in Unix seconds, or `None` after `move resume`.
+    #[serde(rename = "paused_since")]
     paused_since: Option<u64>,
 }
 
@@ -59,12 +65,16 @@ impl Pause {
     /// setting.
     pub(crate) fn open(dir: &Path) -> Self {
         let file = dir.join(FILE);
-        let setting = match std::fs::read(&file) {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(Setting {
-                serial: 0,
-                paused_since: Some(unix_secs()),
-            }),
-            Err(_) => Setting::default(),
+        let setting = match std::fs::read(&file).map(|bytes| FORMAT.decode(&bytes)) {
+            Ok(Ok(setting)) => setting,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Setting::default(),
+            Ok(Err(_)) | Err(_) => {
+                tracing::warn!(file = %file.display(), "the file is damaged or cannot be read, so automatic failover counts as paused");
+                Setting {
+                    serial: 0,
+                    paused_since: Some(unix_secs()),
+                }
+            }
         };
         Self {
             file,
@@ -141,7 +151,16 @@ impl Pause {
         loop {
             let (contents, version) = endpoint.read(cluster_id, Entry::Pause).await?;
             let theirs = match contents {
-                Contents::Written(text) => serde_json::from_slice(&text).unwrap_or_default(),
+                Contents::Written(text) => match FORMAT.decode(&text) {
+                    Ok(setting) => setting,
+                    // Every hub has the setting too, and a witness must not be able to block it with a malformed entry.
+                    Err(FormatError::Damaged { .. }) => Setting::default(),
+                    Err(error @ FormatError::Newer { .. }) => {
+                        return Err(format!(
+                            "the arbiter's entry for the pause {error}. Upgrade this machine"
+                        ));
+                    }
+                },
                 Contents::Unused | Contents::Lost => Setting::default(),
             };
             let own = self.merge(theirs);
@@ -177,5 +196,13 @@ mod tests {
             pause.merge(forged);
             assert!(!pause.is_paused());
         }
+    }
+
+    #[test]
+    fn file_that_cannot_be_read_counts_as_a_pause() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!Pause::open(dir.path()).is_paused());
+        std::fs::create_dir(dir.path().join(FILE)).unwrap();
+        assert!(Pause::open(dir.path()).is_paused());
     }
 }

@@ -83,6 +83,7 @@ pub(crate) async fn read(
     region: &str,
 ) -> Result<LocalState, CallError> {
     let state = with_timeout(StandbyState::read(cluster)).await?;
+    check_format(trust, state.topology.as_ref())?;
     let is_mirrored = state.is_mirrored();
     let record = state
         .topology
@@ -94,6 +95,19 @@ pub(crate) async fn read(
         guard: state.guard,
         is_mirrored,
     })
+}
+
+/// Fails if a hub of a later release has written the record. It must not count as absent, because the site would then overwrite it.
+fn check_format(
+    trust: &Trust,
+    stored: Option<&meridian_keyspace::Record>,
+) -> Result<(), CallError> {
+    stored
+        .map_or(Ok(()), |stored| trust.check_format(stored))
+        .map_err(|error| {
+            let text = format!("{} {error}. Upgrade this machine", KEY.escape_ascii());
+            CallError::new(Code::FailedPrecondition, text, Outcome::NotSent)
+        })
 }
 
 /// Whether the cluster has the marker: a reserved etcd lease that a mirror or a bootstrap grants on a standby, and a promotion revokes.
@@ -190,7 +204,9 @@ pub(crate) async fn sign(
     if !trust.signs() {
         return Ok(Some((record, expect)));
     }
-    let (key, expect) = match with_timeout(cluster.get(KEY)).await?.1 {
+    let (_, stored) = with_timeout(cluster.get(KEY)).await?;
+    check_format(trust, stored.as_ref())?;
+    let (key, expect) = match stored {
         Some(stored)
             if stored.mod_revision() == expect || trust.read_own_key(&stored, region).is_none() =>
         {
@@ -317,7 +333,7 @@ mod tests {
     use meridian_embedded::EmbeddedHome;
     use meridian_keyspace::{Commit, Record, record::Fields};
 
-    use meridian_revlog::topology::Phase;
+    use meridian_revlog::topology::{Keyring, Phase, Signature};
     use meridian_runtime::TaskGroup;
 
     use super::*;
@@ -477,6 +493,70 @@ mod tests {
             }
         };
         timeout(CALL_TIMEOUT, both).await.unwrap();
+        site.stop().await;
+    }
+
+    /// A hub whose signature is the message itself.
+    struct Transparent;
+
+    impl Keyring for Transparent {
+        fn sign(&self, message: &[u8], key: KeyVersion) -> Result<Signature, String> {
+            let value = format!("{message:?}");
+            Ok(Signature {
+                key,
+                time: 0,
+                certificates: Vec::new(),
+                scheme: 0,
+                value,
+            })
+        }
+
+        fn verify(
+            &self,
+            message: &[u8],
+            signature: &Signature,
+            _: Validity,
+        ) -> Result<String, String> {
+            let is_genuine = self.sign(message, signature.key)? == *signature;
+            is_genuine
+                .then(|| "us".to_owned())
+                .ok_or("forged".to_owned())
+        }
+
+        fn is_own(&self, _: &Signature) -> bool {
+            true
+        }
+
+        fn now_ms(&self) -> i64 {
+            0
+        }
+    }
+
+    #[tokio::test]
+    async fn newer_record_is_refused_only_if_a_hub_has_signed_that_write() {
+        let site = Fixture::new();
+        let trust = Trust::new(std::sync::Arc::new(Transparent));
+        let key = KeyVersion::created_at(Revision::new(2));
+        let newer = trust.sign(Topology { v: 3, ..first() }, key).unwrap();
+        site.write(&newer, Revision::ZERO, None).await;
+        let errors = [
+            super::read(&site.cluster, &trust, "us").await.err(),
+            sign(&site.cluster, &trust, "us", first(), Revision::ZERO, false)
+                .await
+                .err(),
+        ];
+        for error in errors {
+            assert!(error.unwrap().to_string().contains("topology has format 3"));
+        }
+        // Clients write a copy of that record, and then a record with a signature of other contents.
+        let mut forged = trust.sign(first(), key.next().next()).unwrap();
+        forged.v = 3;
+        for (record, expect) in [(newer, 2), (forged, 3)] {
+            let written = site.write(&record, Revision::new(expect), None).await;
+            assert_eq!(written, WriteOutcome::Applied(Revision::new(expect + 1)));
+            let local = super::read(&site.cluster, &trust, "us").await.unwrap();
+            assert!(local.record.is_none());
+        }
         site.stop().await;
     }
 }

@@ -8,11 +8,13 @@ use std::{fs, path::PathBuf};
 
 use meridian_keyspace::fnv1a;
 use meridian_revlog::topology::{Topology, Trust};
+use meridian_runtime::replace_file;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     config::SiteConfig,
     role::{
+        pause,
         state::{self, Contents, StateError, StateFile},
         verification,
     },
@@ -48,6 +50,22 @@ impl StateDir {
             reads: state::DiskSlot::default(),
             polls: state::DiskSlot::default(),
         }
+    }
+
+    /// Fails if a later release has written one of the files that a hub would otherwise replace. Blocks.
+    pub(crate) fn check_formats(&self) -> Result<(), StateError> {
+        for (name, format) in [
+            (pause::FILE, pause::FORMAT),
+            (verification::FILE, verification::FORMAT),
+        ] {
+            let path = self.path.join(name);
+            // Each file's module handles a file that is damaged or cannot be read.
+            let json = fs::read(&path).unwrap_or_default();
+            format
+                .check_marker(&json)
+                .map_err(|error| StateError::Newer(path, error))?;
+        }
+        Ok(())
     }
 
     /// Reads the stored topology record. Creates the directory if it is missing.
@@ -95,12 +113,15 @@ impl StateDir {
             own.was_damaged &= site.was_damaged || own.epoch < site.epoch;
         })
         .await?;
-        let Some(text) = copy.verification else {
+        // A copy in a newer format would keep this hub from starting again.
+        let is_known = |text: &String| verification::FORMAT.check_marker(text.as_bytes()).is_ok();
+        let Some(text) = copy.verification.filter(is_known) else {
             return Ok(());
         };
         let path = self.path.join(verification::FILE);
         let file = path.clone();
-        let written = meridian_runtime::spawn_blocking(move || fs::write(file, text)).await;
+        let written =
+            meridian_runtime::spawn_blocking(move || replace_file(&file, text.as_bytes())).await;
         written
             .unwrap_or_else(|error| Err(error.into()))
             .map_err(|error| StateError::Io(path, error))
@@ -152,5 +173,25 @@ mod tests {
         waiting.import(old).await.unwrap();
         let state = waiting.open().await.unwrap().get();
         assert_eq!((state.epoch.get(), state.promoted_epoch.get()), (2, 1));
+    }
+
+    #[tokio::test]
+    async fn hub_does_not_start_with_a_file_of_a_later_release() {
+        for name in [state::FILE, pause::FILE, verification::FILE] {
+            let root = TempDir::new().unwrap();
+            let dir = StateDir {
+                path: root.path().to_owned(),
+                reads: state::DiskSlot::default(),
+                polls: state::DiskSlot::default(),
+                trust: Trust::insecure(),
+            };
+            fs::write(dir.path.join(name), r#"{"v": 3, "format": 3}"#).unwrap();
+            let error = dir
+                .check_formats()
+                .and(dir.record().await)
+                .unwrap_err()
+                .to_string();
+            assert!(error.contains(&format!("{name} has format 3")), "{error}");
+        }
     }
 }

@@ -12,6 +12,7 @@ use std::{
     sync::Arc,
 };
 
+use meridian_format::{Format, FormatError};
 use meridian_revlog::{
     Epoch,
     topology::{EPOCH_MAX, Phase, Topology, Trust},
@@ -21,22 +22,32 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE: &str = "site.json";
-const VERSION: u32 = 2;
+const FORMAT: Format = Format::new("v", 2);
+const VERSION: u32 = FORMAT.newest();
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Contents {
+    #[serde(rename = "v")]
     v: u32,
     /// The highest epoch seen.
+    #[serde(rename = "epoch")]
     pub(crate) epoch: Epoch,
     /// The topology record of `epoch`, in case the record is deleted from etcd.
+    #[serde(rename = "record")]
     pub(crate) record: Option<Topology>,
     /// Why the cluster is not a copy of the home. This cannot be checked again while the home is down.
+    #[serde(rename = "mismatch")]
     pub(crate) mismatch: Option<String>,
     /// The last epoch in which this site finished a promotion.
+    #[serde(rename = "promoted_epoch")]
     pub(crate) promoted_epoch: Epoch,
     /// The file was damaged, and may have had a later epoch than `epoch`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "was_damaged",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub(crate) was_damaged: bool,
 }
 
@@ -74,6 +85,9 @@ pub enum StateError {
     /// The file cannot be read or written.
     #[error("cannot access the state file {0}: {1}")]
     Io(PathBuf, io::Error),
+    /// A later release has written a file of the state directory.
+    #[error("{0} {1}. Run the release that has written it")]
+    Newer(PathBuf, FormatError),
 }
 
 /// A shared handle to the file.
@@ -92,12 +106,13 @@ impl StateFile {
         let io = |error| StateError::Io(path.clone(), error);
         fs::create_dir_all(dir).map_err(io)?;
         let contents = match fs::read(&path) {
-            Ok(bytes) if is_from_a_later_release(&bytes) => {
-                return Err(io(io::Error::other(
-                    "a later release has written it. Run that release",
-                )));
-            }
-            Ok(bytes) => parse(&bytes).unwrap_or_else(Contents::damaged),
+            Ok(bytes) => match FORMAT.decode::<Contents>(&bytes) {
+                Ok(contents) if contents.v == VERSION => contents,
+                Ok(_) | Err(FormatError::Damaged { .. }) => Contents::damaged(),
+                Err(error @ FormatError::Newer { .. }) => {
+                    return Err(StateError::Newer(path, error));
+                }
+            },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Contents {
                 v: VERSION,
                 ..Contents::default()
@@ -192,17 +207,6 @@ impl DiskSlot {
         })
         .await
     }
-}
-
-fn is_from_a_later_release(bytes: &[u8]) -> bool {
-    let contents = serde_json::from_slice::<serde_json::Value>(bytes);
-    contents.is_ok_and(|contents| contents["v"].as_u64() > Some(VERSION.into()))
-}
-
-fn parse(bytes: &[u8]) -> Option<Contents> {
-    let contents: Contents = serde_json::from_slice(bytes).ok()?;
-    let is_supported = contents.v == VERSION;
-    is_supported.then_some(contents)
 }
 
 fn write(dir: &Path, contents: &Contents) -> io::Result<()> {

@@ -5,15 +5,21 @@
 
 use std::path::{Path, PathBuf};
 
+use meridian_advice::Advice;
+use meridian_format::Format;
 use meridian_runtime::{replace_file, spawn_blocking};
 use meridian_standby::status::{Mode, StatusTracker, VerifySummary};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE: &str = "verified.json";
+pub(super) const FORMAT: Format = Format::new("v", 1);
 
 #[derive(Serialize, Deserialize)]
 struct SavedVerification {
+    #[serde(rename = "v")]
+    version: u32,
+    #[serde(rename = "cluster_id")]
     cluster_id: Option<u64>,
     #[serde(flatten)]
     verification: Option<VerifySummary>,
@@ -29,10 +35,18 @@ pub(crate) struct LastVerification {
 impl LastVerification {
     pub(crate) fn open(dir: &Path) -> Self {
         let path = dir.join(FILE);
-        let read = std::fs::read(&path).ok();
-        let saved: Option<SavedVerification> =
-            read.and_then(|bytes| meridian_standby::versioned::decode(&bytes[..]).ok());
         let tracker = StatusTracker::new("verification", Mode::Parity);
+        let saved =
+            match std::fs::read(&path).map(|bytes| FORMAT.decode::<SavedVerification>(&bytes)) {
+                Ok(Ok(saved)) => Some(saved),
+                // The file may have recorded a difference, so its loss must not look as if no verification had run.
+                Ok(Err(error)) => {
+                    let repair = format!("Run `{}`", Advice::MirrorVerify);
+                    tracker.record_failed_verification(&error.explain(path.display(), repair));
+                    None
+                }
+                Err(_) => None,
+            };
         if let Some(id) = saved.as_ref().and_then(|saved| saved.cluster_id) {
             tracker.set_standby_id(id);
         }
@@ -59,11 +73,11 @@ impl LastVerification {
         }
         let path = self.path.clone();
         let saved = SavedVerification {
+            version: FORMAT.newest(),
             cluster_id: self.tracker.standby_id(),
             verification: last.clone(),
         };
-        let bytes = meridian_standby::versioned::encode(&saved)
-            .expect("serializing plain data cannot fail");
+        let bytes = format!("{:#}\n", serde_json::json!(saved));
         let shown = path.display().to_string();
         if let Ok(Err(error)) = spawn_blocking(move || replace_file(&path, bytes.as_bytes())).await
         {
@@ -103,7 +117,9 @@ mod tests {
         let newest = LastVerification::open(dir.path()).last().unwrap();
         assert_eq!((newest.revision, newest.differences), (9, 1));
         std::fs::write(dir.path().join(FILE), b"{").unwrap();
-        assert_eq!(LastVerification::open(dir.path()).last(), None);
+        let damaged = LastVerification::open(dir.path()).last().unwrap();
+        assert_eq!(damaged.verdict, VerifyVerdict::Unproven);
+        assert!(damaged.result.contains("verified.json is damaged"));
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
+use meridian_format::{Format, FormatError};
 use meridian_home::{
     CallError, Floor, Floors, Outcome,
     cluster::{Cluster, Guard, WriteOp},
@@ -24,6 +25,8 @@ use meridian_revlog::Epoch;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Code;
+
+const FORMAT: Format = Format::UNMARKED;
 
 /// The most prefixes. The limit is low because each key of each revision is compared with every prefix, and every probe carries
 /// them all.
@@ -41,10 +44,13 @@ const AVERAGE_OVER: Duration = Duration::from_secs(30);
 #[serde(default)]
 pub struct LocalReads {
     /// The prefixes of etcd keys.
+    #[serde(rename = "prefixes")]
     pub prefixes: Vec<String>,
     /// How long each change of those keys stays hidden from clients.
+    #[serde(rename = "wait_ms")]
     pub wait_ms: u32,
     /// The wait before the last change of this setting. Gateways may still rely on it when another hub takes over.
+    #[serde(rename = "previous_wait_ms")]
     pub previous_wait_ms: u32,
 }
 
@@ -57,16 +63,21 @@ impl LocalReads {
 
     /// Parses the key-value pair of [`Self::KEY`]. A value that is not valid turns local reads off.
     pub(crate) fn of(record: Option<&Record>) -> Self {
-        let parsed = record.and_then(|record| serde_json::from_slice(record.fields().value).ok());
-        parsed
-            .filter(|parsed: &Self| parsed.check().is_ok())
-            .unwrap_or_default()
+        match record.map(|record| FORMAT.decode::<Self>(record.fields().value)) {
+            Some(Ok(setting)) if setting.check().is_ok() => setting,
+            // A hub of a later release may have offered local reads with this setting, and gateways may still rely on that.
+            Some(Err(FormatError::Newer { .. })) => Self {
+                previous_wait_ms: WAIT_MS_MAX,
+                ..Self::default()
+            },
+            Some(Ok(_) | Err(FormatError::Damaged { .. })) | None => Self::default(),
+        }
     }
 
     /// Replaces the setting. `home` must be reached through a hub, with a login that may write reserved keys.
     ///
     /// # Errors
-    /// The setting exceeds a limit, another change was made meanwhile, or a call failed.
+    /// The setting exceeds a limit, the key has a newer format, another change was made meanwhile, or a call failed.
     pub async fn store(
         home: &Cluster,
         prefixes: Vec<String>,
@@ -75,6 +86,15 @@ impl LocalReads {
         let invalid = |text| CallError::new(Code::InvalidArgument, text, Outcome::Rejected);
         let key = Bytes::from_static(Self::KEY);
         let (_, old) = home.get(Self::KEY).await?;
+        if let Some(Err(error)) = old
+            .as_ref()
+            .map(|old| FORMAT.check_marker(old.fields().value))
+        {
+            let key = Self::KEY.escape_ascii();
+            return Err(invalid(format!(
+                "{key} {error}. Upgrade this machine, or delete that key"
+            )));
+        }
         let setting = Self {
             wait_ms: if prefixes.is_empty() { 0 } else { wait_ms },
             previous_wait_ms: Self::of(old.as_ref()).wait_ms,
@@ -309,5 +329,37 @@ impl Holds {
             setting: self.setting.clone(),
             held_share: self.held_share().min(1.0),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_embedded::EmbeddedHome;
+    use meridian_runtime::TaskGroup;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn newer_setting_is_not_overwritten_and_makes_a_new_hub_wait() {
+        let tasks = TaskGroup::root("holds");
+        let home = Cluster::new(EmbeddedHome::start(&tasks), None);
+        let newer = br#"{"format": 3, "prefixes": ["a"], "wait_ms": 1}"#;
+        let put = WriteOp::Put {
+            key: LocalReads::KEY.into(),
+            value: Bytes::from_static(newer),
+            lease: LeaseId::NONE,
+        };
+        home.transact(&[], &[put]).await.unwrap();
+        let error = LocalReads::store(&home, Vec::new(), 0).await.unwrap_err();
+        assert!(
+            error.to_string().contains("local-reads has format 3"),
+            "{error}"
+        );
+        let stored = home.get(LocalReads::KEY).await.unwrap().1.unwrap();
+        assert_eq!(stored.fields().value, newer);
+        let setting = LocalReads::of(Some(&stored));
+        assert!(setting.prefixes.is_empty());
+        assert_eq!(setting.longest_wait().as_millis(), u128::from(WAIT_MS_MAX));
+        tasks.stop(Duration::from_secs(10)).await;
     }
 }

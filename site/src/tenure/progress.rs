@@ -32,66 +32,87 @@ const STEPS_MAX: usize = 64;
 
 /// The kind of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum MoveKind {
     /// A planned move, which loses nothing.
+    #[serde(rename = "switchover")]
     Switchover,
     /// An unplanned move, which may lose writes.
+    #[serde(rename = "failover")]
     Failover,
 }
 
 /// A phase of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub enum MoveStep {
     /// Checking the preconditions.
+    #[serde(rename = "check")]
     Check,
     /// Pausing writes.
+    #[serde(rename = "fence")]
     Fence,
     /// Finishing writes in flight and renewing leases.
+    #[serde(rename = "drain")]
     Drain,
     /// Waiting for the target to catch up.
+    #[serde(rename = "mirror")]
     Mirror,
     /// Handing over to the target.
+    #[serde(rename = "hand-over")]
     HandOver,
     /// Claiming the next epoch at the arbiter.
+    #[serde(rename = "claim")]
     Claim,
     /// Stopping the mirror.
+    #[serde(rename = "stop")]
     Stop,
     /// Writing the topology record of the new epoch.
+    #[serde(rename = "take-over")]
     TakeOver,
     /// Removing the etcd lease that marks the cluster as a standby, and saving the new epoch.
+    #[serde(rename = "promote")]
     Promote,
     /// Rolling back.
+    #[serde(rename = "rollback")]
     Rollback,
 }
 
 /// One line of a move's output.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "line", rename_all = "kebab-case")]
+#[serde(tag = "line")]
 pub enum MoveProgress {
     /// An intermediate step.
+    #[serde(rename = "step")]
     Step(StepRecord),
     /// The move, or its dry run, succeeded.
+    #[serde(rename = "done")]
     Done {
         /// A summary.
+        #[serde(rename = "text")]
         text: String,
         /// The new epoch.
+        #[serde(rename = "epoch")]
         epoch: Option<Epoch>,
         /// The first revision of the new epoch.
+        #[serde(rename = "base")]
         base: Option<i64>,
         /// How long writes were paused.
+        #[serde(rename = "pause_ms")]
         pause_ms: Option<u64>,
         /// Time since the request.
+        #[serde(rename = "elapsed_ms")]
         elapsed_ms: u64,
     },
     /// The move was refused, was rolled back or is overdue.
+    #[serde(rename = "failed")]
     Failed {
         /// The reason.
+        #[serde(rename = "why")]
         why: String,
         /// Advice for the operator.
+        #[serde(rename = "what_to_do")]
         what_to_do: String,
         /// Time since the request.
+        #[serde(rename = "elapsed_ms")]
         elapsed_ms: u64,
     },
 }
@@ -100,10 +121,13 @@ pub enum MoveProgress {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StepRecord {
     /// The phase that the step belongs to.
+    #[serde(rename = "step")]
     pub step: MoveStep,
     /// What happened.
+    #[serde(rename = "text")]
     pub text: String,
     /// Time since the request.
+    #[serde(rename = "elapsed_ms")]
     pub elapsed_ms: u64,
 }
 
@@ -111,16 +135,22 @@ pub struct StepRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MoveStatus {
     /// Switchover or failover.
+    #[serde(rename = "kind")]
     pub kind: MoveKind,
     /// The target region.
+    #[serde(rename = "to")]
     pub to: String,
     /// A random id.
+    #[serde(rename = "id")]
     pub id: String,
     /// The start, in Unix seconds.
+    #[serde(rename = "begun_unix")]
     pub begun_unix: u64,
     /// The steps after the checks.
+    #[serde(rename = "steps")]
     pub steps: Vec<StepRecord>,
     /// The outcome, or `None` while the move is in progress.
+    #[serde(rename = "ended")]
     pub ended: Option<MoveProgress>,
 }
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use futures_util::future::join_all;
 use meridian_admin::{
@@ -13,6 +13,7 @@ use meridian_admin::{
     moves::{Line, Query},
 };
 use meridian_advice::Advice;
+use meridian_format::Format;
 use meridian_home::cluster::Cluster;
 use meridian_installation::{
     Departure, Directory, EndStep, HubRequest, Machine, PLAIN_ETCD_SCRIPT, PlainCluster, Record,
@@ -34,6 +35,7 @@ use crate::{
 
 /// Has the [`Outcome`] once only the built-in users are left to delete. The command may then no longer be able to log in.
 const OUTCOME: &str = "ended.json";
+const OUTCOME_FORMAT: Format = Format::UNMARKED;
 
 /// A running machine asks the hubs for the record at least once in this time.
 const NOTICE_TIME: Duration = Duration::from_secs(2);
@@ -61,12 +63,15 @@ pub(crate) struct Options {
 /// What the operator needs to know afterwards.
 #[derive(Serialize, Deserialize)]
 struct Outcome {
+    #[serde(rename = "region")]
     region: String,
     #[serde(flatten)]
     cluster: PlainCluster,
     /// The command that starts plain etcd, by `REGION/NAME`. It is empty if the site's etcd is external.
+    #[serde(rename = "commands")]
     commands: BTreeMap<String, String>,
     /// The machines that may still run, because they have not confirmed the end.
+    #[serde(rename = "unconfirmed")]
     unconfirmed: Vec<String>,
 }
 
@@ -122,7 +127,11 @@ pub(super) async fn run(
     }
     // In a container, this command may end with the node, so the result comes first.
     if dir.path(OUTCOME).exists() {
-        serde_json::from_str::<Outcome>(&dir.read(OUTCOME)?)?.show();
+        let outcome = OUTCOME_FORMAT.decode::<Outcome>(dir.read(OUTCOME)?.as_bytes());
+        let repair = "Delete it, and repeat this command";
+        outcome
+            .map_err(|error| anyhow!(error.explain(dir.path(OUTCOME).display(), repair)))?
+            .show();
     } else {
         show_end_from_elsewhere(dir, &me);
     }

@@ -39,10 +39,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthInventory {
     /// Whether authentication is enabled.
+    #[serde(rename = "enabled")]
     pub enabled: bool,
     /// Each user's roles.
+    #[serde(rename = "users")]
     pub users: BTreeMap<String, BTreeSet<String>>,
     /// Each role's permissions.
+    #[serde(rename = "roles")]
     pub roles: BTreeMap<String, BTreeSet<Permission>>,
 }
 
@@ -50,10 +53,13 @@ pub struct AuthInventory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Access {
     /// Reads.
+    #[serde(rename = "Read")]
     Read,
     /// Writes.
+    #[serde(rename = "Write")]
     Write,
     /// Both.
+    #[serde(rename = "ReadWrite")]
     ReadWrite,
 }
 
@@ -61,10 +67,13 @@ pub enum Access {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Permission {
     /// What it allows.
+    #[serde(rename = "access")]
     pub access: Access,
     /// The first key.
+    #[serde(rename = "key")]
     pub key: Vec<u8>,
     /// The exclusive end; empty for a single key, one zero byte for no end.
+    #[serde(rename = "range_end")]
     pub range_end: Vec<u8>,
 }
 

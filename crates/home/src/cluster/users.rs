@@ -63,8 +63,10 @@ impl AuthVersion {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Users {
     /// The users, roles and permissions.
+    #[serde(rename = "inventory")]
     pub inventory: AuthInventory,
     /// The bcrypt hash, in Base64, of each user that has a password.
+    #[serde(rename = "passwords")]
     pub passwords: BTreeMap<String, String>,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_format::{Format, FormatError};
 use meridian_keyspace::{Record, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,9 @@ use crate::{Epoch, EpochStart, Epochs, Position};
 /// The etcd key of the record.
 pub const KEY: &[u8] = b"meridian/v1/topology";
 
-const VERSION: u32 = 1;
+/// Every format ends with the field `signature` in its present form, so that a hub can verify a record that it cannot read.
+const FORMAT: Format = Format::new("v", 1);
+const VERSION: u32 = FORMAT.newest();
 
 /// Maximum size of a record. A record with 32 epochs and 32 sites of eight hubs each needs half of it.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
@@ -29,36 +32,50 @@ const SLOTS_MAX: u64 = 100;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EpochEntry {
     /// The epoch.
+    #[serde(rename = "epoch")]
     pub epoch: Epoch,
     /// Its first revision.
+    #[serde(rename = "base")]
     pub base: i64,
     /// The region that was home.
+    #[serde(rename = "home")]
     pub home: String,
     /// Whether revisions of the previous epoch may have been lost.
+    #[serde(rename = "lossy")]
     pub lossy: bool,
     /// Whether it is certain that no client has seen those revisions.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        rename = "synchronous",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
     pub synchronous: bool,
 }
 
 /// The progress of a switchover.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// No switchover is in progress.
+    #[serde(rename = "open")]
     Open,
     /// Writes are paused. Such a record is called the fence. The switchover can still be rolled back.
+    #[serde(rename = "fenced")]
     Fenced {
         /// The target region.
+        #[serde(rename = "to")]
         to: String,
         /// The switchover's id.
+        #[serde(rename = "id")]
         id: String,
     },
     /// The old home has handed over to the target. The switchover cannot be rolled back.
+    #[serde(rename = "handed_over")]
     HandedOver {
         /// The target region.
+        #[serde(rename = "to")]
         to: String,
         /// The switchover's id.
+        #[serde(rename = "id")]
         id: String,
     },
 }
@@ -67,36 +84,48 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Topology {
     /// The version of the record's format.
+    #[serde(rename = "v")]
     pub v: u32,
     /// Starts at 1 and increases with each move. No two moves get the same number.
+    #[serde(rename = "epoch")]
     pub epoch: Epoch,
     /// The region that is home.
+    #[serde(rename = "home")]
     pub home: String,
     /// The first revision of the epoch.
+    #[serde(rename = "base")]
     pub base: i64,
     /// The first home's cluster id, which all responses carry.
+    #[serde(rename = "cluster_id")]
     pub cluster_id: u64,
     /// The progress of a switchover.
+    #[serde(rename = "phase")]
     pub phase: Phase,
     /// Number of write pauses and rollbacks in this epoch. Used to order the epoch's records.
-    #[serde(default)]
+    #[serde(rename = "turn", default)]
     pub turn: u64,
     /// How often the home has moved, or was recovered or restored. It is for people, and decides nothing.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "moves", default, skip_serializing_if = "is_zero")]
     pub moves: u64,
     /// The most recent epochs in ascending order, including this one.
+    #[serde(rename = "succession")]
     pub succession: Vec<EpochEntry>,
     /// The hubs (host:port) of every region that can be home.
+    #[serde(rename = "sites")]
     pub sites: BTreeMap<String, Vec<String>>,
     /// All current and former sites. A region's index is its slot for failover epochs. An empty list stands for
     /// the keys of `sites`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "site_slots", default, skip_serializing_if = "Vec::is_empty")]
     pub site_slots: Vec<String>,
     /// Sites that were removed, and that the arbiter may still record as in sync.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(
+        rename = "leaving_sites",
+        default,
+        skip_serializing_if = "BTreeSet::is_empty"
+    )]
     pub leaving_sites: BTreeSet<String>,
     /// The signature of the home's hub. Records that are derived from this one do not inherit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "signature", default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Box<Signature>>,
 }
 
@@ -108,8 +137,10 @@ fn is_zero(number: &u64) -> bool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyVersion {
     /// The key's `create_revision`.
+    #[serde(rename = "create_revision")]
     pub create_revision: i64,
     /// The key's `version`.
+    #[serde(rename = "version")]
     pub version: i64,
 }
 
@@ -145,15 +176,32 @@ impl KeyVersion {
 pub struct Signature {
     /// The create revision and version that the etcd key must have when it holds this record. A copy that is
     /// written back later does not match them and is rejected.
+    #[serde(rename = "key")]
     pub key: KeyVersion,
     /// The signing time in seconds since 1970. Only used for `Validity::WhenSigned`.
+    #[serde(rename = "time")]
     pub time: u64,
     /// The signer's certificate and its issuers: DER in base64.
+    #[serde(rename = "certificates")]
     pub certificates: Vec<String>,
     /// The TLS signature scheme.
+    #[serde(rename = "scheme")]
     pub scheme: u16,
     /// The signature in base64.
+    #[serde(rename = "value")]
     pub value: String,
+}
+
+/// Splits a stored record of any format into the JSON that was signed, and its signature.
+pub(super) fn split_signature(bytes: &[u8]) -> Option<(Vec<u8>, Signature)> {
+    let (fields, signature) = str::from_utf8(bytes)
+        .ok()?
+        .strip_suffix('}')?
+        .rsplit_once(r#","signature":"#)?;
+    Some((
+        format!("{fields}}}").into(),
+        serde_json::from_str(signature).ok()?,
+    ))
 }
 
 /// An error from parsing a record.
@@ -162,12 +210,9 @@ pub enum TopologyError {
     /// It exceeds [`RECORD_BYTES_MAX`].
     #[error("{0} bytes exceed the limit of {RECORD_BYTES_MAX}")]
     TooLong(usize),
-    /// It does not match the schema.
-    #[error("invalid JSON")]
-    Json(#[from] serde_json::Error),
-    /// Another release wrote it.
-    #[error("record version {0} is not supported. Run compatible releases")]
-    Version(u32),
+    /// It does not match the schema, or a later release has written it.
+    #[error("it {0}")]
+    Format(#[from] FormatError),
     /// Its fields are inconsistent.
     #[error("{0}")]
     Invalid(&'static str),
@@ -361,10 +406,7 @@ impl Topology {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(TopologyError::TooLong(bytes.len()));
         }
-        let record: Self = serde_json::from_slice(bytes)?;
-        if record.v != VERSION {
-            return Err(TopologyError::Version(record.v));
-        }
+        let record: Self = FORMAT.decode(bytes)?;
         match record.inconsistency() {
             Some(reason) => Err(TopologyError::Invalid(reason)),
             None => Ok(record),
@@ -385,6 +427,7 @@ impl Topology {
             {
                 Some("an epoch or base is below 1")
             }
+            _ if self.v != VERSION => Some("no release has written its format"),
             _ if self.home.is_empty() => Some("the home is empty"),
             _ if self.succession.len() > SUCCESSION_MAX => Some("the succession is too long"),
             _ if !self.succession.windows(2).all(increases) => {
@@ -520,7 +563,10 @@ mod tests {
         assert_eq!(Topology::parse(without_turn.as_bytes()).unwrap().turn, 0);
         let later = String::from_utf8_lossy(GOLDEN).replace("\"v\":1", "\"v\":2");
         let refused = Topology::parse(later.as_bytes());
-        std::assert_matches!(refused, Err(TopologyError::Version(2)));
+        std::assert_matches!(
+            refused,
+            Err(TopologyError::Format(FormatError::Newer { found: 2, .. }))
+        );
     }
 
     #[test]

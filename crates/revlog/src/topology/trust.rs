@@ -7,13 +7,14 @@
 use crate::Epoch;
 use std::{fmt, sync::Arc};
 
+use meridian_format::FormatError;
 use meridian_keyspace::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Topology, TopologyError,
-    record::{KeyVersion, Signature},
+    record::{KeyVersion, Signature, split_signature},
 };
 
 /// The limit of [`epoch_max`]. It is low enough that incrementing an epoch never overflows.
@@ -63,6 +64,8 @@ pub enum Validity {
     Now,
     /// It may have expired or been revoked since.
     WhenSigned,
+    /// Like [`Self::Now`], without the exception for a record that was accepted before its signer was removed.
+    Strict,
 }
 
 /// A node's private key and the certificate authorities that it trusts.
@@ -258,6 +261,31 @@ impl Trust {
         self.read_stored(stored, Some(region))
     }
 
+    /// Fails if a hub has signed the value of the topology key in a newer format. A site must then neither serve nor replace the
+    /// record. A value that anyone else has written passes, and so does that of a hub that has since been removed.
+    ///
+    /// # Errors
+    /// The record's format.
+    pub fn check_format(&self, stored: &Record) -> Result<(), FormatError> {
+        let value = stored.fields().value;
+        if let Policy::Verify(keyring) = &self.policy
+            && let Err(TopologyError::Format(error @ FormatError::Newer { .. })) =
+                Topology::parse(value)
+            && let Some((json, signature)) = split_signature(value)
+            && signature.key == KeyVersion::of(stored)
+            && keyring
+                .verify(
+                    &message_of_json(&json, signature.key),
+                    &signature,
+                    Validity::Strict,
+                )
+                .is_ok()
+        {
+            return Err(error);
+        }
+        Ok(())
+    }
+
     /// The records that were ignored, if any.
     pub fn rejected(&self) -> Option<RejectedRecords> {
         self.state.lock().rejected.clone()
@@ -363,10 +391,13 @@ impl fmt::Debug for Trust {
 /// The bytes that are signed. The verifier encodes the record again, so a release that adds a field
 /// must also raise the record's version.
 fn message(record: &Topology, key: KeyVersion) -> Vec<u8> {
+    message_of_json(&record.unsigned().to_bytes(), key)
+}
+
+fn message_of_json(json: &[u8], key: KeyVersion) -> Vec<u8> {
     let created = key.create_revision.to_be_bytes();
     let version = key.version.to_be_bytes();
-    let json = record.unsigned().to_bytes();
-    [SIGNATURE_CONTEXT, &created, &version, &json].concat()
+    [SIGNATURE_CONTEXT, &created, &version, json].concat()
 }
 
 #[cfg(test)]

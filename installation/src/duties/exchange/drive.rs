@@ -21,7 +21,7 @@ use tokio::{
 
 use super::plan::{Copies, Facts, Outcome, Planner, RETRY_DELAY, Reaction, Step, is_news};
 use crate::{
-    directory::{Directory, TOKEN},
+    directory::Directory,
     disk::blocking,
     duties::{Duty, Next, complete, rollout::turn::Reports},
     local::{AdoptError, Clock, LocalRecord, OUTLOOK_TIMEOUT, RETRY_DELAY_MAX},
@@ -402,7 +402,8 @@ impl LocalRecord {
     /// Sends every hub the address that the operator has given this machine, if any.
     pub(crate) async fn announce_address(&self) -> Infallible {
         loop {
-            let address = self.dir.address();
+            // The node has checked the file at its start, and reports later damage whenever it stores a record.
+            let address = self.dir.address().unwrap_or_default();
             tokio::select! {
                 biased;
                 never = self.announce_to_all(address.clone()) => match never {},
@@ -429,7 +430,7 @@ impl LocalRecord {
         }
         loop {
             sleep(CHECK_INTERVAL).await;
-            let stored = blocking(|| self.dir.address());
+            let stored = blocking(|| self.dir.address()).unwrap_or_default();
             if stored != announced && stored.is_some_and(|new| new.host == self.me.host) {
                 return;
             }
@@ -514,12 +515,12 @@ impl LocalRecord {
     /// Joins again as a gateway that `hub` does not list. This changes nothing if the hub's record was merely outdated.
     /// Returns the time until the next request.
     async fn rejoin(&self, hub: &Machine) -> Duration {
-        let secret = blocking(|| self.dir.read(TOKEN)).unwrap_or_default();
+        let secret = blocking(|| self.dir.token_secret()).unwrap_or_default();
         let mut machine = self.me.clone();
         machine.state.has_started = true;
         let request = HubRequest::Join {
             // Send the request even without a token, because the hub's refusal then names the fix.
-            secret: serde_json::from_str(&secret).unwrap_or_default(),
+            secret: secret.unwrap_or_default(),
             machine,
             client_ca: String::new(),
             format: Record::FORMAT,

@@ -109,10 +109,9 @@ impl Duty for Member {
             if self.running.is_none() {
                 etcd.prepare(&config.launch).await?;
             }
-            files = self
-                .driver
-                .files(&config.launch)
-                .contents(config.launch.generation);
+            let directory = self.driver.files(&config.launch);
+            directory.check(config.launch.generation)?;
+            files = directory.contents(config.launch.generation);
             if must_restart || !matches!(process, ProcessState::Voting(..) | ProcessState::Outdated)
             {
                 quorum = survey(&*etcd, config, known_others(config, &files)).await;

@@ -29,6 +29,8 @@ pub enum BootstrapError {
              another file with --to"
     )]
     Busy(PathBuf),
+    #[error("{0}")]
+    State(String),
     #[error(
         "{0} exists and was not created by a bootstrap. Remove it, or choose another file with --to"
     )]

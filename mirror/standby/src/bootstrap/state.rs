@@ -12,6 +12,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use meridian_format::Format;
 use meridian_revlog::Epoch;
 use meridian_runtime::{replace_file, unix_secs};
 use serde::{Deserialize, Serialize};
@@ -19,47 +20,60 @@ use serde::{Deserialize, Serialize};
 use super::error::{BootstrapError, Result, io_error};
 use crate::retry::Retry;
 
-const FORMAT: u32 = 3;
+const FORMAT: Format = Format::new("format", 3);
 
 /// How long to wait for the lock. The restore process of a killed run may still hold it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub(super) enum Phase {
     #[default]
+    #[serde(rename = "downloading")]
     Downloading,
     /// The checksum is verified, but the leases' TTLs may not have been extended yet.
+    #[serde(rename = "downloaded")]
     Downloaded,
+    #[serde(rename = "ready")]
     Ready,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct State {
+    #[serde(rename = "format")]
     pub(super) format: u32,
+    #[serde(rename = "phase")]
     pub(super) phase: Phase,
     /// The hub's id for the snapshot. `None` if it comes directly from etcd.
+    #[serde(rename = "id")]
     pub(super) id: Option<u64>,
+    #[serde(rename = "size")]
     pub(super) size: u64,
     /// The hash of the file, once it is ready.
+    #[serde(rename = "sha256")]
     pub(super) sha256: Option<String>,
+    #[serde(rename = "cluster_id")]
     pub(super) cluster_id: u64,
     /// The home's epoch when the snapshot was taken. The cluster id does not change when the home
     /// moves.
+    #[serde(rename = "epoch")]
     pub(super) epoch: Option<Epoch>,
     /// Whether the run that fetched the snapshot completed.
+    #[serde(rename = "is_complete")]
     pub(super) is_complete: bool,
+    #[serde(rename = "started_unix")]
     pub(super) started_unix: u64,
     /// Temporary directories to remove.
+    #[serde(rename = "temporary_dirs")]
     pub(super) temporary_dirs: Vec<PathBuf>,
     /// The data directories created so far.
+    #[serde(rename = "restored")]
     pub(super) restored: BTreeMap<PathBuf, RestoredDir>,
 }
 
 impl State {
     pub(super) fn new(cluster_id: u64, epoch: Option<Epoch>) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT.newest(),
             cluster_id,
             epoch,
             started_unix: unix_secs(),
@@ -72,13 +86,17 @@ impl State {
 #[derive(Serialize, Deserialize)]
 pub(super) struct RestoredDir {
     /// Identifies the snapshot, the member and the cluster.
+    #[serde(rename = "origin")]
     pub(super) origin: String,
+    #[serde(rename = "files")]
     files: BTreeMap<PathBuf, FileStamp>,
 }
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct FileStamp {
+    #[serde(rename = "bytes")]
     bytes: u64,
+    #[serde(rename = "changed_unix_ns")]
     changed_unix_ns: u64,
 }
 
@@ -145,15 +163,19 @@ impl Files {
         self.lock.try_clone().map_err(io_error(&self.ready))
     }
 
-    /// Returns the saved state, unless it has another format or its snapshot is gone.
+    /// Returns the saved state, unless its snapshot is gone.
     pub(super) fn load(&self) -> Result<Option<State>> {
-        let bytes = ignore_missing(&self.state, fs::read)?;
-        Ok(serde_json::from_slice::<State>(&bytes)
-            .ok()
-            .filter(|state| {
-                let is_ready = state.phase == Phase::Ready && self.ready.is_file();
-                state.format == FORMAT && (is_ready || self.partial.is_file())
-            }))
+        let Some(bytes) = ignore_missing(&self.state, |path| fs::read(path).map(Some))? else {
+            return Ok(None);
+        };
+        let state: State = FORMAT.decode(&bytes).map_err(|error| {
+            BootstrapError::State(error.explain(
+                self.state.display(),
+                "Delete it, and run this again to start over",
+            ))
+        })?;
+        let is_ready = state.phase == Phase::Ready && self.ready.is_file();
+        Ok((is_ready || self.partial.is_file()).then_some(state))
     }
 
     pub(super) fn save(&self, state: &State) -> Result<()> {
@@ -203,4 +225,24 @@ pub(super) fn check_space(path: &Path, needed: u64) -> Result<()> {
         return Err(BootstrapError::NoSpace { dir, needed, free });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn newer_or_damaged_state_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::lock(&dir.path().join("db")).await.unwrap();
+        assert!(files.load().unwrap().is_none());
+        for (contents, problem) in [(r#"{"format": 4}"#, "has format 4"), ("", "is damaged")] {
+            fs::write(&files.state, contents).unwrap();
+            let error = files.load().err().unwrap().to_string();
+            assert!(
+                error.contains(&format!("db.part.json {problem}")),
+                "{error}"
+            );
+        }
+    }
 }

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use meridian_format::{Format, FormatError};
 use meridian_home::{CallError, cluster::Cluster};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_revlog::topology;
@@ -142,24 +143,32 @@ pub fn override_ttl(granted: i64) -> Option<i64> {
     is_override.then(|| granted - OVERRIDE_BASE_S)
 }
 
+/// The format of a promotion key and of its journal. Every format has the field `cluster_id`.
+const FORMAT: Format = Format::UNMARKED;
+
 /// The value of a promotion key.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PromotionState {
     /// The cluster in which the promotion runs. A snapshot or a mirror can copy the key to another cluster, where it must have no
     /// effect.
+    #[serde(rename = "cluster_id")]
     pub(crate) cluster_id: u64,
+    #[serde(rename = "hold_s")]
     pub(crate) hold_s: i64,
+    #[serde(rename = "stage")]
     pub(crate) stage: Stage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
 pub(crate) enum Stage {
     /// Keys are being detached from their leases, so that the leases can be granted again.
+    #[serde(rename = "detaching")]
     Detaching,
     /// All leases that still have to be granted again are listed in the promotion's journal (see
     /// [`crate::promote`]).
+    #[serde(rename = "granting")]
     Granting,
+    #[serde(rename = "done")]
     Done,
 }
 
@@ -171,18 +180,31 @@ pub(crate) fn promotion_key(logical_name: Option<&str>) -> Vec<u8> {
 }
 
 /// Returns the state in a promotion key, if it is valid for this cluster, and the key's
-/// `mod_revision`, which is zero if the key does not exist.
+/// `mod_revision`, which is zero if the key does not exist. The state is an error if a later release
+/// is promoting this cluster.
 pub(crate) async fn read_promotion(
     cluster: &Cluster,
     key: &[u8],
-) -> Result<(Option<PromotionState>, Revision), CallError> {
+) -> Result<(Option<Result<PromotionState, FormatError>>, Revision), CallError> {
+    #[derive(Deserialize)]
+    struct AnyFormat {
+        #[serde(rename = "cluster_id")]
+        cluster_id: u64,
+    }
+
     let (header, Some(record)) = cluster.get(key).await? else {
         return Ok((None, Revision::ZERO));
     };
-    let state = serde_json::from_slice::<PromotionState>(record.fields().value)
-        .inspect_err(|_| reserved::report_ignored(key, "it is malformed"))
-        .ok()
-        .filter(|state| state.cluster_id == header.cluster_id);
+    let value = record.fields().value;
+    let is_own = serde_json::from_slice(value)
+        .is_ok_and(|any: AnyFormat| any.cluster_id == header.cluster_id);
+    let state = match FORMAT.decode(value) {
+        Err(FormatError::Damaged { .. }) => {
+            reserved::report_ignored(key, "it is malformed");
+            None
+        }
+        state => is_own.then_some(state),
+    };
     Ok((state, record.mod_revision()))
 }
 
@@ -253,5 +275,30 @@ mod tests {
             prop_assert_eq!(hold.seconds(), seconds);
             prop_assert_eq!(original_ttl(standby_ttl(original, hold), hold), Some(original));
         }
+    }
+
+    #[tokio::test]
+    async fn promotion_by_a_later_release_counts_only_in_its_own_cluster() {
+        let tasks = meridian_runtime::TaskGroup::root("standby");
+        let cluster = Cluster::new(meridian_embedded::EmbeddedHome::start(&tasks), None);
+        let own = cluster.get(reserved::PROMOTION).await.unwrap().0.cluster_id;
+        for (id, expected) in [(own ^ 1, false), (own, true)] {
+            let put = meridian_home::cluster::WriteOp::Put {
+                key: reserved::PROMOTION.into(),
+                value: format!(r#"{{"format": 3, "cluster_id": {id}}}"#).into(),
+                lease: LeaseId::NONE,
+            };
+            cluster.transact(&[], &[put]).await.unwrap();
+            assert_eq!(is_promoted(&cluster, None).await.unwrap(), expected);
+        }
+        let options = crate::promote::PromoteOptions::default();
+        let refused = crate::promote::run(&cluster, &options, &|_| {})
+            .await
+            .unwrap_err();
+        assert!(
+            refused.to_string().contains("promotion has format 3"),
+            "{refused}"
+        );
+        tasks.stop(Duration::from_secs(10)).await;
     }
 }

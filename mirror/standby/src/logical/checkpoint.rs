@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256};
+use meridian_format::{Format, FormatError};
 use meridian_keyspace::{Commit, Record, Revision};
 use meridian_revlog::Epoch;
 use meridian_runtime::unix_secs;
@@ -14,16 +15,17 @@ use serde::{Deserialize, Serialize};
 use super::flow::Flow;
 use crate::{clusters::user_records, hex_id};
 
-pub(super) const FORMAT: u32 = 1;
+pub(super) const FORMAT: Format = Format::new("format", 1);
 
 /// Whether the mirrored keys are consistent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// A copy is in progress, so the keys are a mix of old and new.
     #[default]
+    #[serde(rename = "copying")]
     Copying,
     /// The keys equal the home's at the checkpoint's position.
+    #[serde(rename = "following")]
     Following,
 }
 
@@ -31,77 +33,68 @@ pub enum Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The version of this format.
+    #[serde(rename = "format")]
     pub format: u32,
     /// The home's revision that the standby has, or that is being copied.
+    #[serde(rename = "home_revision")]
     pub home_revision: i64,
     /// The number of operations of the next revision that are also applied. Zero unless that
     /// revision had to be split over several transactions.
+    #[serde(rename = "part")]
     pub part: u64,
     /// The standby's revision after the previous checkpoint.
+    #[serde(rename = "standby_revision")]
     pub standby_revision: i64,
     /// The number of mirrored keys.
+    #[serde(rename = "keys")]
     pub keys: i64,
     /// Whether the keys are consistent.
+    #[serde(rename = "phase")]
     pub phase: Phase,
     /// The rules, as text.
+    #[serde(rename = "rules")]
     pub rules: Vec<String>,
     /// The prefixes written to, as text.
+    #[serde(rename = "targets")]
     pub targets: Vec<String>,
     /// The chains of other mirrors that write to the keys that this mirror reads. The next mirror in a chain uses them to detect a
     /// loop.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "upstream", default, skip_serializing_if = "Vec::is_empty")]
     pub upstream: Vec<Flow>,
     /// The home's cluster id, hexadecimal.
+    #[serde(rename = "home_cluster")]
     pub home_cluster: String,
     /// The epoch of `home_revision`, or zero if the home has never moved. `None` during the first copy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "epoch", default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<Epoch>,
     /// A digest of the changes in `home_revision`, to detect that the home was restored from a backup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "commit", default, skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
     /// Set if the home has lost revisions that were already mirrored. The text describes the
     /// symptom, for the error message. No mirror continues from such a checkpoint.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "lost", default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
     /// A random id of the mirror process that wrote this checkpoint.
+    #[serde(rename = "writer")]
     pub writer: String,
     /// Counts that writer's transactions.
-    #[serde(default)]
+    #[serde(rename = "sequence", default)]
     pub sequence: u64,
     /// When the write started, in Unix seconds.
+    #[serde(rename = "at_unix")]
     pub at_unix: u64,
-}
-
-/// A checkpoint cannot be parsed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum CheckpointError {
-    #[error("it is malformed: {0}")]
-    Unreadable(String),
-    #[error("it has format {0}, but this release only supports {FORMAT}")]
-    Format(u32),
 }
 
 impl Checkpoint {
     /// Parses a checkpoint.
-    pub fn read(record: &Record) -> Result<Self, CheckpointError> {
-        #[derive(Deserialize)]
-        struct Versioned {
-            format: u32,
-        }
-        let unreadable = |error: serde_json::Error| CheckpointError::Unreadable(error.to_string());
-        let value = record.fields().value;
-        let Versioned { format } = serde_json::from_slice(value).map_err(unreadable)?;
-        if format > FORMAT {
-            return Err(CheckpointError::Format(format));
-        }
-        serde_json::from_slice(value).map_err(unreadable)
+    pub fn read(record: &Record) -> Result<Self, FormatError> {
+        FORMAT.decode(record.fields().value)
     }
 
     /// Returns whether the value is not a checkpoint of any release, and logs it if so. The mirror
     /// treats such a value like a deleted checkpoint.
     pub(super) fn is_malformed(record: &Record) -> bool {
-        let is_malformed = matches!(Self::read(record), Err(CheckpointError::Unreadable(_)));
+        let is_malformed = matches!(Self::read(record), Err(FormatError::Damaged { .. }));
         if is_malformed {
             crate::reserved::report_ignored(record.key(), "it is not a checkpoint");
         }
@@ -155,7 +148,7 @@ mod tests {
 
     const CURRENT: &str = r#"{"format":1,"home_revision":41,"part":3,"standby_revision":17,"keys":9,"phase":"following","rules":["a/ -> b/","not a/x/"],"targets":["b/"],"home_cluster":"cdf818194e3a8c32","epoch":2,"commit":"0123456789abcdef","lost":"is at revision 7, and 41 was copied","writer":"w1","sequence":5,"at_unix":1700000000}"#;
 
-    fn parse(json: &str) -> Result<Checkpoint, CheckpointError> {
+    fn parse(json: &str) -> Result<Checkpoint, FormatError> {
         Checkpoint::read(&put_record("k", json.as_bytes(), 2))
     }
 
@@ -166,9 +159,15 @@ mod tests {
 
     #[test]
     fn newer_format_is_distinguished_from_garbage() {
-        assert_eq!(parse("{\"format\":2}"), Err(CheckpointError::Format(2)));
+        assert_eq!(
+            parse("{\"format\":2}"),
+            Err(FormatError::Newer {
+                found: 2,
+                newest: 1
+            })
+        );
         for json in ["", "{}", "[1]", "{\"format\":1}"] {
-            std::assert_matches!(parse(json), Err(CheckpointError::Unreadable(_)));
+            std::assert_matches!(parse(json), Err(FormatError::Damaged { .. }));
         }
     }
 

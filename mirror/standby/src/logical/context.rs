@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     batch::Limits,
-    checkpoint::{Checkpoint, CheckpointError, Phase, commit_digest},
+    checkpoint::{Checkpoint, Phase, commit_digest},
     rules::{Rules, overlap},
 };
 use crate::{
@@ -146,13 +146,13 @@ pub enum LogicalError {
     )]
     Promoted { name: String },
     #[error(
-        "cannot use the checkpoint of mirror `{name}`: {error}. Use the release that \
+        "cannot use the checkpoint of mirror `{name}`: it {error}. Use the release that \
              wrote it, or delete it on the standby to start a new copy (etcdctl del \
              meridian/v1/mirror/logical/{name})"
     )]
     Checkpoint {
         name: String,
-        error: CheckpointError,
+        error: meridian_format::FormatError,
     },
     #[error(
         "the standby is the home itself (cluster {id:x}). Check the standby's \

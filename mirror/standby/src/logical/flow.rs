@@ -12,18 +12,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     /// The mirrors, in the order in which a key passes them.
+    #[serde(rename = "mirrors")]
     pub(super) mirrors: Vec<Hop>,
+    #[serde(rename = "from")]
     from: String,
+    #[serde(rename = "to")]
     to: String,
     /// The prefixes that are not copied, relative to `from` and `to`.
+    #[serde(rename = "except")]
     except: Vec<String>,
 }
 
 /// One mirror of a chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hop {
+    #[serde(rename = "name")]
     pub(super) name: String,
     /// The id of the cluster that the mirror reads, in hexadecimal.
+    #[serde(rename = "home")]
     pub(super) home: String,
 }
 

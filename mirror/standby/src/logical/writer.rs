@@ -61,7 +61,7 @@ impl<'a> Writer<'a> {
             }
             let mut next = Checkpoint {
                 upstream,
-                format: FORMAT,
+                format: FORMAT.newest(),
                 rules: rules.describe(),
                 targets: rules.targets(),
                 home_cluster: format!("{:x}", home.cluster_id),

@@ -31,19 +31,33 @@ fn key_bytes(key: &[u8]) -> usize {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JournalEntry {
     /// A lease with many keys appears in several entries.
+    #[serde(rename = "leases")]
     pub(super) leases: Vec<DetachedLease>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DetachedLease {
-    #[serde(serialize_with = "write_id", deserialize_with = "read_id")]
+    #[serde(
+        rename = "id",
+        serialize_with = "write_id",
+        deserialize_with = "read_id"
+    )]
     pub(super) id: LeaseId,
     /// The original TTL in seconds.
+    #[serde(rename = "ttl")]
     pub(super) ttl: i64,
     /// The lease's TTL on the standby, if that is not `ttl` plus the standby's usual extra TTL (the hold).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        rename = "standby_ttl",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
     pub(super) standby_ttl: Option<i64>,
-    #[serde(serialize_with = "write_keys", deserialize_with = "read_keys")]
+    #[serde(
+        rename = "keys",
+        serialize_with = "write_keys",
+        deserialize_with = "read_keys"
+    )]
     keys: Vec<Vec<u8>>,
 }
 

@@ -87,14 +87,16 @@ impl State {
 
 /// The conclusion of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum VerifyVerdict {
     /// All requested comparisons found the clusters equal.
+    #[serde(rename = "equal")]
     Equal,
     /// The clusters differ.
+    #[serde(rename = "different")]
     Different,
     /// The verification did not finish, or the hashes were not comparable.
     #[default]
+    #[serde(rename = "unproven")]
     Unproven,
 }
 
@@ -102,14 +104,19 @@ pub enum VerifyVerdict {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifySummary {
     /// When the verification ended, in Unix seconds.
+    #[serde(rename = "at_unix")]
     pub at_unix: u64,
     /// The revision compared, or zero.
+    #[serde(rename = "revision")]
     pub revision: i64,
     /// The number of keys that differ.
+    #[serde(rename = "differences")]
     pub differences: u64,
     /// The conclusion.
+    #[serde(rename = "verdict")]
     pub verdict: VerifyVerdict,
     /// A one-line description.
+    #[serde(rename = "result")]
     pub result: String,
 }
 

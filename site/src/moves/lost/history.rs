@@ -17,12 +17,16 @@ use std::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures_util::StreamExt;
 use meridian_advice::Advice;
+use meridian_format::{Format, FormatError};
 use meridian_home::{RangeChanges, WatchError, cluster::Cluster};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
 use meridian_runtime::spawn_blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::role::record::with_timeout;
+
+/// The format of each line.
+const FORMAT: Format = Format::UNMARKED;
 
 const PAGE_REVISIONS: usize = 256;
 
@@ -33,10 +37,13 @@ pub(super) const FILE_BYTES_MAX: u64 = 1 << 30;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostRevision {
     /// The revision number, which the new home uses for a different change.
+    #[serde(rename = "revision")]
     pub revision: i64,
     /// Always `None`, because etcd stores no times. Part of the export format.
+    #[serde(rename = "time_unix")]
     pub time_unix: Option<u64>,
     /// The changed keys, in order.
+    #[serde(rename = "keys")]
     pub keys: Vec<LostKey>,
 }
 
@@ -44,12 +51,16 @@ pub struct LostRevision {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostKey {
     /// The key.
+    #[serde(rename = "key")]
     pub key: Blob,
     /// The previous value. `None` if the key did not exist or its history is compacted.
+    #[serde(rename = "old")]
     pub old: Option<Blob>,
     /// The new value. `None` for a delete.
+    #[serde(rename = "new")]
     pub new: Option<Blob>,
     /// Whether the key has changed at the new home since. `None` if the lookup failed.
+    #[serde(rename = "overwritten")]
     pub overwritten: Option<bool>,
 }
 
@@ -62,7 +73,10 @@ pub struct Blob(pub Vec<u8>);
 #[serde(untagged)]
 enum JsonBlob {
     Text(String),
-    Base64 { base64: String },
+    Base64 {
+        #[serde(rename = "base64")]
+        base64: String,
+    },
 }
 
 impl From<Blob> for JsonBlob {
@@ -103,6 +117,8 @@ pub enum LostTailError {
     Unknown(String),
     #[error("cannot access {0}: {1}")]
     Disk(PathBuf, io::Error),
+    #[error("line {} of {} {}", .1, .0.display(), line_problem(.2))]
+    BadLine(PathBuf, u64, FormatError),
     #[error("{0} has reached its size limit; further lost writes are not saved")]
     TooLarge(PathBuf),
     #[error("{0} revisions are lost, but etcd compacted {1} of them before they were saved")]
@@ -113,6 +129,14 @@ pub enum LostTailError {
     NoTopology,
     #[error("the home has compacted this cluster's revision, so the two cannot be compared")]
     NotComparable,
+}
+
+/// The parser sees one line at a time, so the position in its error would mislead.
+fn line_problem(error: &FormatError) -> String {
+    match error {
+        FormatError::Newer { .. } => error.to_string(),
+        FormatError::Damaged { .. } => "is damaged".to_owned(),
+    }
 }
 
 impl LostTailError {
@@ -132,6 +156,10 @@ impl LostTailError {
             Self::NoTopology => "Check the links to the other sites, then retry",
             Self::Cluster(_) | Self::Unknown(_) => {
                 "Start this site's etcd with its old data directory, then retry"
+            }
+            Self::BadLine(.., FormatError::Newer { .. }) => "Run the release that has written it",
+            Self::BadLine(.., FormatError::Damaged { .. }) => {
+                "Move the file away and keep it: each of its other lines is one lost revision. The hub saves again what its etcd still has"
             }
             Self::Disk(..) => "Free space in the node's directory or fix its permissions",
         };
@@ -239,6 +267,7 @@ fn lost_key(event: &Event) -> LostKey {
 pub(crate) struct Cursor {
     pub(super) path: PathBuf,
     bytes: u64,
+    lines: u64,
     /// The next revision to read or append.
     pub(super) next: Revision,
 }
@@ -253,6 +282,7 @@ impl Cursor {
         Self {
             path,
             bytes: 0,
+            lines: 0,
             next: base,
         }
     }
@@ -316,6 +346,7 @@ impl Cursor {
 
     fn advance(&mut self, line: &[u8], lost: &LostRevision) {
         self.bytes += line.len() as u64;
+        self.lines += 1;
         self.next = Revision::new(lost.revision).next();
     }
 
@@ -330,23 +361,27 @@ impl Cursor {
         result.map_err(|error| LostTailError::Disk(self.path.clone(), error))
     }
 
-    /// Reads a page and moves past it. Damaged lines are skipped. Blocks.
-    fn read_page(&mut self, file: &File) -> io::Result<Vec<LostRevision>> {
+    /// Reads a page and moves past it. A page ends before a line that cannot be read, and the next call fails. Blocks.
+    fn read_page(&mut self, file: &File) -> Result<Vec<LostRevision>, LostTailError> {
+        let path = self.path.clone();
+        let failed = |error| LostTailError::Disk(path.clone(), error);
         let mut file = BufReader::new(file);
-        file.seek(SeekFrom::Start(self.bytes))?;
+        file.seek(SeekFrom::Start(self.bytes)).map_err(failed)?;
         let mut page = Vec::new();
         while page.len() < PAGE_REVISIONS {
             let mut line = Vec::new();
-            file.read_until(b'\n', &mut line)?;
+            file.read_until(b'\n', &mut line).map_err(failed)?;
+            // An interrupted append leaves a line without an end. The next append writes that revision again.
             if !line.ends_with(b"\n") {
                 break;
             }
-            match serde_json::from_slice(&line) {
+            match FORMAT.decode(&line) {
                 Ok(lost) => {
                     self.advance(&line, &lost);
                     page.push(lost);
                 }
-                Err(_) => self.bytes += line.len() as u64,
+                Err(_) if !page.is_empty() => break,
+                Err(error) => return Err(LostTailError::BadLine(path, self.lines + 1, error)),
             }
         }
         Ok(page)
@@ -378,8 +413,9 @@ impl FileReader {
         let file = self.file.clone();
         let read = self
             .cursor
-            .on_disk(move |mut cursor| Ok((cursor.read_page(&file)?, cursor)));
+            .on_disk(move |mut cursor| Ok((cursor.read_page(&file), cursor)));
         let (page, cursor) = read.await?;
+        let page = page?;
         self.cursor = cursor;
         Ok(if page.is_empty() { None } else { Some(page) })
     }
@@ -449,5 +485,28 @@ mod tests {
         assert_eq!(second.new, Some(Blob("1".into())));
         drop(cluster);
         tasks.stop(std::time::Duration::from_secs(10)).await;
+    }
+
+    #[tokio::test]
+    async fn bad_line_is_reported_after_the_lines_before_it_and_is_never_cut_off() {
+        let dir = TempDir::new().unwrap();
+        let start = Cursor::start(dir.path(), Revision::new(5));
+        let line =
+            |revision| format!("{{\"revision\":{revision},\"time_unix\":null,\"keys\":[]}}\n");
+        for (bad, problem) in [
+            ("\0\0\n", "is damaged"),
+            (
+                "{\"format\":3}\n",
+                "has format 3, but this release reads only formats up to 2",
+            ),
+        ] {
+            std::fs::write(&start.path, line(5) + bad + &line(7)).unwrap();
+            let mut reader = FileReader::open(start.clone()).await.unwrap().unwrap();
+            assert_eq!(reader.next().await.unwrap().unwrap().len(), 1);
+            let error = reader.next().await.unwrap_err().to_string();
+            let expected = format!("line 2 of {} {problem}", start.path.display());
+            assert_eq!(error, expected);
+            assert!(start.clone().seek_end().await.is_err());
+        }
     }
 }

@@ -69,21 +69,29 @@ use crate::{
 /// The record that the arbiter stores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
+    #[serde(rename = "home")]
     pub(super) home: String,
+    #[serde(rename = "epoch")]
     pub(super) epoch: Epoch,
+    #[serde(rename = "lease_ms")]
     pub(super) lease_ms: u32,
     /// The only site that may take over without an operator.
+    #[serde(rename = "in_sync")]
     pub(super) in_sync: Option<String>,
     /// A revision that the standby `in_sync` has stored. If that standby later has less, it was restored from a backup.
+    #[serde(rename = "revision")]
     pub(super) revision: i64,
     /// Whether `home` is still taking over. The previous home's lease may then still be valid.
+    #[serde(rename = "claimed")]
     pub(super) claimed: bool,
     /// Whether `in_sync`, or the site that is taking over, has every revision that a client has seen.
-    #[serde(default)]
+    #[serde(rename = "synchronous", default)]
     pub(super) synchronous: bool,
     /// Whether the home's etcd has authentication enabled.
+    #[serde(rename = "auth")]
     pub(super) auth: bool,
     /// Identifies the process that wrote the record.
+    #[serde(rename = "writer")]
     writer: u64,
 }
 

@@ -10,6 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use meridian_bucket::{ConditionalStore, ObjectVersion, WRITE_INTERVAL};
+use meridian_format::{Format, FormatError};
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
 use parking_lot::Mutex;
@@ -21,6 +22,9 @@ use crate::config::{ARBITER_PREFIX, ArbiterKind};
 
 /// The value that replaces the record when the arbiter is closed. A closed arbiter never grants a lease again.
 pub(super) const CLOSED: &str = "closed";
+
+/// The format of the record, and of the [`Envelope`] around an entry in a bucket.
+pub(super) const FORMAT: Format = Format::UNMARKED;
 
 /// The timeout for requests to a bucket that the home's lease does not depend on.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -176,8 +180,10 @@ impl Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketAddress {
     /// The value of `arbiter.url`.
+    #[serde(rename = "url")]
     pub url: String,
     /// The certificates (PEM) of the server's CA, if that is a private one.
+    #[serde(rename = "ca")]
     pub ca: Option<String>,
 }
 
@@ -214,11 +220,14 @@ struct WriteOutcome {
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     /// The object's own name, so that a copy of another object is not mistaken for this object.
+    #[serde(rename = "object")]
     object: String,
     /// Makes every write differ from all others. An ETag is often a hash of the contents, so a standby would not notice
     /// a renewal with the same contents, and its claim would succeed against a live home.
+    #[serde(rename = "nonce")]
     nonce: u64,
     /// `None` until a hub has written the entry.
+    #[serde(rename = "value")]
     value: Option<Value>,
 }
 
@@ -253,7 +262,8 @@ impl Bucket {
     pub async fn close(&self) -> Result<(), String> {
         with_timeout(async {
             loop {
-                let (_, version) = self.read(Entry::Record).await?;
+                let found = self.store.clone()?.get(&self.name(Entry::Record)).await?;
+                let version = found.map_or(Version::Absent, |found| Version::Object(found.version));
                 let written = self.write(Entry::Record, Some(CLOSED.into()), &version);
                 if written.await?.is_some() {
                     return Ok(());
@@ -308,11 +318,14 @@ impl Bucket {
         let Some(found) = self.store.clone()?.get(&name).await? else {
             return Ok((Contents::Lost, Version::Absent));
         };
-        let envelope = found
-            .contents
-            .and_then(|text| serde_json::from_slice::<Envelope>(&text).ok());
-        let contents = match envelope {
-            Some(Envelope { object, value, .. }) if object == name => value
+        let contents = match found.contents.map(|text| FORMAT.decode(&text)) {
+            Some(Err(error @ FormatError::Newer { .. })) => {
+                return Err(format!(
+                    "the object {name} in {} {error}. Upgrade this machine",
+                    self.url
+                ));
+            }
+            Some(Ok(Envelope { object, value, .. })) if object == name => value
                 .map_or(Contents::Unused, |value| {
                     Contents::Written(value.to_string().into())
                 }),
@@ -352,4 +365,24 @@ fn new_nonce() -> u64 {
 async fn with_timeout<T>(request: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let result = timeout(BUCKET_TIMEOUT, request).await;
     result.unwrap_or_else(|_| Err("the request timed out".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn object_of_a_later_release_does_not_count_as_lost() {
+        let store = meridian_bucket::in_memory();
+        store
+            .put("record", r#"{"format": 3}"#.into(), None)
+            .await
+            .unwrap();
+        let endpoint = Endpoint::Bucket(Bucket::new("s3://arbiter", "record", Ok(store)));
+        let error = endpoint.read(7, Entry::Record).await.err().unwrap();
+        assert!(
+            error.starts_with("the object record in s3://arbiter has format 3"),
+            "{error}"
+        );
+    }
 }
