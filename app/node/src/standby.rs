@@ -87,6 +87,7 @@ pub(super) fn connect_members(
         let own = RemoteConfig {
             endpoints: vec![endpoint.to_string()],
             connections: MEMBER_CONNECTIONS,
+            reads_status: false,
             ..config.clone()
         };
         let (member, _) = connect(own, tasks)?;

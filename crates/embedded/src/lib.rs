@@ -83,6 +83,7 @@ impl Home for EmbeddedHome {
         HomeStatus {
             kind: "embedded".to_owned(),
             replicated: false,
+            alarms: Vec::new(),
             version: Some(maintenance::COMPATIBLE_VERSION.to_owned()),
             endpoints: vec![EndpointStatus {
                 url: "embedded".to_owned(),

@@ -1,6 +1,6 @@
 //! This node's own calls to etcd: read indexes, snapshots and the check for a restored cluster.
 //!
-//! Only [`NodeClient`] uses the node's token. Clients' calls carry it only after the checks in `impersonation`, and
+//! Only [`NodeClient`] and the requests for a member's status use the node's token. Clients' calls carry it only after the checks in `impersonation`, and
 //! the calls that test whether authentication is enabled never do.
 
 use std::{sync::Arc, time::Duration};
@@ -102,15 +102,7 @@ impl NodeClient {
             MetadataMap::new()
         };
         if let Some(login) = &self.login {
-            let pool = self.pool.clone();
-            let generation = move || pool.generation();
-            let pool = self.pool.clone();
-            let call_timeout = self.call_timeout;
-            let unary = move |call| {
-                let pool = pool.clone();
-                async move { calls::unary(&pool, call, call_timeout).await }
-            };
-            login.add_to(&mut metadata, generation, unary).await?;
+            add_token(&self.pool, login, self.call_timeout, &mut metadata).await?;
         }
         Ok(metadata)
     }
@@ -171,6 +163,23 @@ impl NodeClient {
             .await?
             .header)
     }
+}
+
+/// Adds the token of `login` to `metadata`, and logs in at any member if necessary.
+pub(super) async fn add_token(
+    pool: &Arc<Pool>,
+    login: &Login,
+    call_timeout: Duration,
+    metadata: &mut MetadataMap,
+) -> Result<(), CallError> {
+    let observed = pool.clone();
+    let generation = move || observed.generation();
+    let pool = pool.clone();
+    let unary = move |call| {
+        let pool = pool.clone();
+        async move { calls::unary(&pool, call, call_timeout).await }
+    };
+    login.add_to(metadata, generation, unary).await
 }
 
 /// Makes a member without a leader fail at once instead of waiting.

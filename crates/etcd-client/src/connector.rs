@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_etcd_api::{Method, etcdserverpb::StatusResponse};
+use meridian_etcd_api::Method;
 use meridian_home::{Call, Outcome};
 use meridian_runtime::{Backoff, address::Scheme, next_tick};
-use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{
@@ -14,6 +13,7 @@ use super::{
         OpenConnection, {self},
     },
     pool::{Endpoint, Pool},
+    status,
 };
 use crate::transport::{
     dial::{Connection, DialError},
@@ -132,7 +132,11 @@ impl Connector {
                 "no status response within {} s",
                 HEALTH_CHECK_TIMEOUT.as_secs()
             )),
-            Ok(Ok(reply)) => self.record_status(&reply.message),
+            Ok(Ok(reply)) => status::record(endpoint, &reply.message),
+            Ok(Err((error, None))) if error.is_auth_required() => {
+                endpoint.status_denied.notify_one();
+                Ok(())
+            }
             Ok(Err((error, None))) if error.outcome == Outcome::Rejected => {
                 self.endpoint
                     .set_error(format!("status request rejected: {error}"));
@@ -143,28 +147,6 @@ impl Connector {
                 |transport_error| transport_error.to_string(),
             )),
         }
-    }
-
-    fn record_status(&self, message: &Bytes) -> Result<(), String> {
-        let status = StatusResponse::decode(message.clone())
-            .map_err(|e| format!("cannot decode the status response: {e}"))?;
-        self.endpoint.set_version(&status.version);
-        self.endpoint.set_alarms(&status.errors);
-        self.endpoint
-            .set_revision(status.header.map(|header| header.revision));
-        let member = status.header.map_or(0, |header| header.member_id);
-        self.endpoint
-            .set_leader(status.leader != 0 && status.leader == member);
-        if status.leader == 0 {
-            self.endpoint
-                .eject(EJECTION_TIMEOUT, "the member has no leader");
-        } else if status.is_learner {
-            self.endpoint.eject(
-                EJECTION_TIMEOUT,
-                "the member is a learner, which serves no calls",
-            );
-        }
-        Ok(())
     }
 }
 

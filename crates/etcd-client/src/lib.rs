@@ -13,6 +13,7 @@ mod log;
 mod metrics;
 mod policy;
 mod pool;
+mod status;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -24,6 +25,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_etcd_api::etcdserverpb::AlarmType;
 use meridian_home::{
     Call, CallError, Home, HomeStatus, RangeChanges, ReadIndex, Replies, Reply, ResponseHeader,
     StreamCall, WatchError, certificate_user,
@@ -40,6 +42,7 @@ use self::{
     client::NodeClient,
     connector::Connector,
     pool::{Endpoint, Pool},
+    status::StatusReader,
 };
 pub use crate::transport::{
     dial::{LocalSocket, RemoteConfigError, RemoteTls},
@@ -76,6 +79,9 @@ pub struct RemoteConfig {
     /// Whether clients' calls use these connections. If so, the client certificate must have no common
     /// name, because etcd would use it as the user name for every call that has no token.
     pub forwards_clients: bool,
+    /// Whether to log in for the members' status if etcd's authentication requires that. A client of one member whose owner
+    /// requests the status itself saves that login. [`Home::describe`] then lacks the version, the revision and the alarms.
+    pub reads_status: bool,
 }
 
 impl RemoteConfig {
@@ -93,6 +99,7 @@ impl RemoteConfig {
             connections: CONNECTIONS,
             credentials: None,
             forwards_clients: false,
+            reads_status: true,
         }
     }
 }
@@ -140,7 +147,22 @@ impl RemoteHome {
             .map(|dialer| Arc::new(Endpoint::new(dialer, config.connections)));
         let pool = Arc::new(Pool::new(endpoints.collect()));
         let tasks = tasks.child("home");
+        let client = NodeClient::new(
+            pool.clone(),
+            call_timeout,
+            credentials,
+            tasks.token().drop_guard(),
+        );
         for endpoint in pool.endpoints() {
+            if config.reads_status {
+                let reader = StatusReader {
+                    pool: pool.clone(),
+                    endpoint: endpoint.clone(),
+                    login: client.login.clone(),
+                    call_timeout,
+                };
+                tasks.spawn_until_stopped("status", reader.run());
+            }
             for index in 0..endpoint.connections() {
                 let connector = Connector {
                     pool: pool.clone(),
@@ -158,12 +180,7 @@ impl RemoteHome {
                 None
             },
             this: this.clone(),
-            client: NodeClient::new(
-                pool.clone(),
-                call_timeout,
-                credentials,
-                tasks.token().drop_guard(),
-            ),
+            client,
             pool,
             tasks,
             call_timeout,
@@ -205,11 +222,14 @@ impl Home for RemoteHome {
             .iter()
             .filter_map(|e| e.version())
             .min_by_key(|(v, _)| *v);
+        let mut alarms = vec![AlarmType::Nospace, AlarmType::Corrupt];
+        alarms.retain(|alarm| endpoints.iter().any(|e| e.has_alarm(*alarm)));
         HomeStatus {
             kind: "etcd".to_owned(),
             replicated: true,
             version: lowest.map(|(_, text)| text),
             endpoints: endpoints.iter().map(|e| e.status()).collect(),
+            alarms,
         }
     }
 

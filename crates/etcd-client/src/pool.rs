@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_etcd_api::etcdserverpb::AlarmType;
 use meridian_home::EndpointStatus;
 use parking_lot::Mutex;
 use tokio::{
@@ -162,6 +163,17 @@ impl Pool {
         }
     }
 
+    /// Waits for a connection to `endpoint`, whether or not it is healthy.
+    pub(super) async fn connection_to(&self, endpoint: &Endpoint) -> Connection {
+        let mut connected = self.connected.subscribe();
+        loop {
+            if let Some(connection) = endpoint.connection() {
+                return connection;
+            }
+            connected.changed().await.expect("the pool has the sender");
+        }
+    }
+
     fn try_choose(&self, route: Route, avoid: Option<&Arc<Endpoint>>) -> Option<Target> {
         let preferred = match route {
             Route::RoundRobin => None,
@@ -235,6 +247,8 @@ pub(super) struct Endpoint {
     /// For how long it has been silent while another endpoint answered. Zero unless it is frozen.
     frozen_for: watch::Sender<Duration>,
     state: Mutex<MemberState>,
+    /// Notified when the member rejects a health check because it has no token.
+    pub(super) status_denied: Notify,
 }
 
 #[derive(Default)]
@@ -260,6 +274,7 @@ impl Endpoint {
             is_leader: AtomicBool::new(false),
             frozen_for: watch::Sender::default(),
             state: Mutex::new(MemberState::default()),
+            status_denied: Notify::new(),
         }
     }
 
@@ -344,6 +359,16 @@ impl Endpoint {
             (!errors.is_empty()).then(|| errors.join("; ").trim().to_owned());
     }
 
+    /// Whether the member is connected, and has reported this alarm in its last status response.
+    pub(super) fn has_alarm(&self, alarm: AlarmType) -> bool {
+        let is_named = |errors: &String| errors.contains(alarm.as_str_name());
+        self.is_connected() && self.state.lock().alarms.as_ref().is_some_and(is_named)
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connections.iter().any(|c| c.lock().is_some())
+    }
+
     pub(super) fn set_revision(&self, revision: Option<i64>) {
         self.state.lock().revision = revision;
     }
@@ -388,8 +413,7 @@ impl Endpoint {
     }
 
     pub(super) fn status(&self) -> EndpointStatus {
-        let connected = self.connections.iter().any(|c| c.lock().is_some());
-        let usable = connected && self.ejected_for().is_zero() && !self.is_frozen();
+        let usable = self.is_connected() && self.ejected_for().is_zero() && !self.is_frozen();
         let state = self.state.lock();
         EndpointStatus {
             url: self.url().to_string(),

@@ -6,3 +6,4 @@ pub(crate) mod http2;
 pub(crate) mod pause;
 pub(crate) mod peer_port;
 pub(crate) mod timeouts;
+pub(crate) mod version_page;

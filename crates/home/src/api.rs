@@ -1,6 +1,7 @@
 //! The [`Home`] trait and the types in its signatures.
 
 use futures_core::stream::BoxStream;
+use meridian_etcd_api::etcdserverpb::AlarmType;
 use meridian_keyspace::{Change, KeyRange, Revision};
 use meridian_macros::async_trait;
 use meridian_revlog::LogError;
@@ -144,6 +145,9 @@ pub struct HomeStatus {
     pub version: Option<String>,
     /// The state of each endpoint.
     pub endpoints: Vec<EndpointStatus>,
+    /// The alarms that are raised. With authentication on, etcd lists them only for a caller that has logged in.
+    #[serde(skip)]
+    pub alarms: Vec<AlarmType>,
 }
 
 /// The last known state of an endpoint.

@@ -29,5 +29,5 @@ pub use call::{Call, CallError, EarlyReply, Outcome, Replies, Reply, ResponseHea
 pub use call_class::{CallClass, Inspection};
 pub use floors::{Floor, Floors};
 pub use follower::{Anomaly, Follower, Watchdog};
-pub use meridian_etcd_api::{EtcdError, Method, Service, Shape};
+pub use meridian_etcd_api::{EtcdError, Method, Service, Shape, etcdserverpb::AlarmType};
 pub use virtual_cluster::{EPOCH, VirtualCluster, audit, epoch_of, fuzz_header, is_after_epoch};

@@ -754,6 +754,9 @@ pub struct HomeDescription {
     /// The hub's `Home::failover_timeout`.
     #[prost(uint32, tag = "6")]
     pub failover_timeout_ms: u32,
+    /// Values of etcd's `AlarmType`.
+    #[prost(int32, repeated, tag = "7")]
+    pub alarms: Vec<i32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

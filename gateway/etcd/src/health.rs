@@ -180,11 +180,17 @@ async fn has_alarm(engine: &Engine, alarm: AlarmType) -> bool {
     };
     let mut call = Call::new(Method::MaintenanceAlarm, request.encode_to_vec().into());
     call.deadline = Some(Instant::now() + CHECK_TIMEOUT);
-    let Ok(Ok(reply)) = tokio::time::timeout(CHECK_TIMEOUT, engine.home().unary(call)).await else {
-        return false;
-    };
-    let response = AlarmResponse::decode(reply.message).unwrap_or_default();
-    response.alarms.iter().any(|active| active.alarm() == alarm)
+    match tokio::time::timeout(CHECK_TIMEOUT, engine.home().unary(call)).await {
+        Ok(Ok(reply)) => {
+            let response = AlarmResponse::decode(reply.message).unwrap_or_default();
+            response.alarms.iter().any(|active| active.alarm() == alarm)
+        }
+        // A health check has no login. The home's description has the alarms too, but is some seconds old.
+        Ok(Err(error)) if error.is_auth_required() => {
+            engine.home().describe().alarms.contains(&alarm)
+        }
+        Ok(Err(_)) | Err(_) => false,
+    }
 }
 
 fn is_excluded(query: &str, check: &str) -> bool {

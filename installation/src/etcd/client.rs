@@ -40,6 +40,7 @@ impl Connection {
                 identity: Some(access.identity.clone()),
             }),
             connections: 1,
+            reads_status: false,
             connector: Some(access.router.clone()),
             credentials: access.login.clone(),
             ..RemoteConfig::of([format!("https://{address}")])

@@ -42,7 +42,7 @@ use std::{
 
 use meridian_advice::Advice;
 use meridian_etcd_api::etcdserverpb::{
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    AlarmType, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use meridian_home::{
     Call, CallClass, CallError, Durability, EtcdError, Floors, Home, HomeStatus, Inspection,
@@ -342,6 +342,9 @@ impl Home for Gate {
         let mut status = self.target().describe();
         // Clients ask for the version before their first call, also while a new home has not described itself yet.
         status.version = status.version.or_else(|| self.etcd.describe().version);
+        if !self.forwards() && self.space_alarm.is_raised() {
+            status.alarms.push(AlarmType::Nospace);
+        }
         status
     }
 

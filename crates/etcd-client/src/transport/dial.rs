@@ -6,7 +6,7 @@ use futures_util::future::OptionFuture;
 use meridian_runtime::{
     address::{AddressError, Endpoint, HostPort, Scheme},
     connect::{self, Connector, Stream},
-    dns,
+    dns, http_client,
     tls::{self, Identity, ReloadableClient, TlsError},
 };
 use rustls_pki_types::ServerName;
@@ -217,6 +217,16 @@ impl Dialer {
         let connector = TlsConnector::from(config.current());
         let tls = connector.connect(name.clone(), tcp).await;
         tls.map(Either::Right).map_err(DialError::Tls)
+    }
+
+    /// Like [`Self::open`], for a request in HTTP/1.1 to a port that also has HTTP/2.
+    pub(crate) async fn open_http1(&self) -> io::Result<Socket> {
+        let tcp = self.open_tcp().await?;
+        let Some((config, _)) = &self.tls else {
+            return Ok(Either::Left(tcp));
+        };
+        let tls = http_client::secure(tcp, self.url.host(), config.current()).await;
+        tls.map(Either::Right)
     }
 
     async fn open_tcp(&self) -> io::Result<Stream> {

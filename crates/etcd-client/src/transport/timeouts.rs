@@ -24,6 +24,10 @@ pub(crate) const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const HEALTH_CHECK_FAILURES_MAX: u32 = 3;
 
+/// Between failed attempts to read a member's status with a login. Each attempt may cost etcd a password check.
+pub(crate) const STATUS_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(8));
+
 /// The interval for the member that serves the streams. A stream cannot tell an idle member from a frozen one.
 pub(crate) const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

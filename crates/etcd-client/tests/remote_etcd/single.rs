@@ -1,10 +1,13 @@
 //! Calls, snapshots, the log and authentication against a single member.
 
-use std::{collections::BTreeMap, fs, process::Command, time::Duration};
+use std::{collections::BTreeMap, fs, io, process::Command, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use meridian_etcd_api::{EtcdError, etcdserverpb as pb};
+use meridian_etcd_api::{
+    EtcdError,
+    etcdserverpb::{self as pb, alarm_request::AlarmAction},
+};
 use meridian_etcd_client::{PeerPort, RemoteConfig, RemoteHome};
 use meridian_home::{
     Call, Home, Method, Outcome, RangeChanges, ReadIndex,
@@ -308,6 +311,57 @@ async fn enable_auth(home: &TestHome) {
         home.call(Method::AuthUserGrantRole, &grant).await.unwrap();
     let enable = pb::AuthEnableRequest {};
     let _: pb::AuthEnableResponse = home.call(Method::AuthEnable, &enable).await.unwrap();
+}
+
+#[tokio::test]
+async fn node_that_starts_with_authentication_on_learns_the_members_status() {
+    for release in Release::tested().unwrap() {
+        let etcd = start(release, 1).await;
+        let setup = TestHome::of(&etcd).await;
+        let revision = setup.put("key", "value").await.unwrap();
+        enable_auth(&setup).await;
+        setup.stop().await;
+
+        let tasks = TaskGroup::root("test");
+        let root = Credentials::new("root", "secret");
+        let connect = |credentials| {
+            let config = RemoteConfig {
+                credentials,
+                ..RemoteConfig::of(etcd.endpoints())
+            };
+            RemoteHome::connect(config, &tasks).unwrap()
+        };
+        let home = connect(Some(root.clone()));
+        let without_login = connect(None);
+        let cluster = Cluster::new(home.clone(), Some(root));
+        let version = Some(release.version.to_string());
+        for (action, alarms) in [
+            (AlarmAction::Activate, vec![pb::AlarmType::Nospace]),
+            (AlarmAction::Deactivate, vec![]),
+        ] {
+            let request = pb::AlarmRequest {
+                action: action.into(),
+                member_id: 7,
+                alarm: pb::AlarmType::Nospace.into(),
+            };
+            let response = cluster.call::<()>(Method::MaintenanceAlarm, &request);
+            response.await.unwrap();
+            let is_described = || async {
+                let status = home.describe();
+                let anonymous = without_login.describe();
+                let is_current = status.version == version
+                    && status.endpoints[0].revision == Some(revision)
+                    && status.alarms == alarms
+                    && anonymous.version == version;
+                let failure = || io::Error::other(format!("{status:?}, {anonymous:?}"));
+                is_current.then_some(()).ok_or_else(failure)
+            };
+            eventually(TIMEOUT, "the status is current", is_described)
+                .await
+                .unwrap();
+        }
+        assert!(tasks.stop(TIMEOUT).await.is_clean());
+    }
 }
 
 #[tokio::test]

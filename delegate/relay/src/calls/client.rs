@@ -217,7 +217,13 @@ impl LinkHome {
                     self.generation.store(status.generation, Ordering::Relaxed);
                     self.failover_timeout_ms
                         .store(status.failover_timeout_ms, Ordering::Relaxed);
-                    *self.status.lock() = status.into();
+                    let known = &mut *self.status.lock();
+                    // A hub that has just started may not have the version yet, and clients cannot start without one.
+                    let version = status.version.clone().or(known.version.take());
+                    *known = HomeStatus {
+                        version,
+                        ..status.into()
+                    };
                 }
                 unexpected => {
                     let problem = unexpected

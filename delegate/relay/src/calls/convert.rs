@@ -214,6 +214,7 @@ impl HomeDescription {
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),
+            alarms: status.alarms.into_iter().map(i32::from).collect(),
             generation: home.generation(),
             failover_timeout_ms: home.failover_timeout().as_millis() as u32,
         }
@@ -230,11 +231,13 @@ impl From<HomeDescription> for HomeStatus {
             last_error: endpoint.last_error,
             warning: endpoint.warning,
         });
+        let alarms = status.alarms.into_iter();
         Self {
             kind: status.kind,
             replicated: status.replicated,
             version: status.version,
             endpoints: endpoints.collect(),
+            alarms: alarms.filter_map(|alarm| alarm.try_into().ok()).collect(),
         }
     }
 }

@@ -155,6 +155,7 @@ async fn auth_status_and_description_are_forwarded() {
     .await;
     let description = fixture.home.describe();
     assert_eq!(description.kind, "etcd");
+    assert_eq!(description.alarms, fixture.scripted.describe().alarms);
     assert_eq!(description.endpoints[0].url, "http://scripted");
 }
 

@@ -224,9 +224,7 @@ impl Home for Handle {
     fn describe(&self) -> HomeStatus {
         HomeStatus {
             kind: "scripted".to_owned(),
-            replicated: false,
-            version: None,
-            endpoints: Vec::new(),
+            ..HomeStatus::default()
         }
     }
 

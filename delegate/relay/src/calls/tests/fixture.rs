@@ -125,6 +125,7 @@ impl Home for ScriptedHome {
             kind: "etcd".to_owned(),
             replicated: true,
             version: Some("3.9.9".to_owned()),
+            alarms: vec![meridian_home::AlarmType::Corrupt],
             endpoints: vec![EndpointStatus {
                 url: "http://scripted".to_owned(),
                 version: None,
