@@ -1,11 +1,14 @@
 //! Authentication and authorization: a target permits exactly what etcd permits.
 
+use meridian_tests::target::Kind;
+
 use crate::prelude::*;
 
 cases!("auth";
     Dedicated: calls_without_a_valid_token_are_refused, token_grants_the_permissions_of_its_roles,
         watches_are_checked_when_created, enabling_directly_at_the_home_takes_effect,
-        disabling_restores_anonymous_access, json_calls_carry_tokens, member_list_requires_a_login;
+        disabling_restores_anonymous_access, json_calls_carry_tokens, member_list_requires_a_login,
+        version_and_health_need_no_login;
     Shared: authentication_is_disabled_by_default, enabling_without_root_is_refused, status_reports_disabled;
 );
 
@@ -62,7 +65,7 @@ async fn prepare(client: &Client) -> Result<()> {
 /// The users after [`prepare`]. An installation adds one for its hubs.
 fn all_users(target: &Target) -> &'static [&'static str] {
     match target.kind {
-        meridian_tests::target::Kind::Region(release)
+        Kind::Region(release) | Kind::Moved(release)
             if !release.version.to_string().starts_with("3.4") =>
         {
             &["eve", "meridian:hub", "root"]
@@ -73,7 +76,7 @@ fn all_users(target: &Target) -> &'static [&'static str] {
 
 /// Starts a dedicated target and enables authentication through it.
 async fn enabled(ctx: &CaseContext) -> Result<Target> {
-    let target = ctx.start_target().await?;
+    let mut target = Target::without_users(ctx.target.kind).await?;
     let client = target.connect()?;
     prepare(&client).await?;
     // Read first, so that a cache would contain the secret.
@@ -86,7 +89,17 @@ async fn enabled(ctx: &CaseContext) -> Result<Target> {
             .await?;
     }
     client.auth_enable(AuthEnableRequest {}).await?;
+    target.restart_and_move().await?;
     Ok(target)
+}
+
+/// Skips a case that needs a shared target without users.
+fn require_no_users(ctx: &CaseContext) -> Result<()> {
+    ensure!(
+        !matches!(ctx.target.kind, Kind::Moved(_)),
+        Skipped("this target has authentication on")
+    );
+    Ok(())
 }
 
 async fn login(target: &Target, name: &str) -> Result<Client> {
@@ -235,6 +248,10 @@ async fn watches_are_checked_when_created(ctx: CaseContext) -> Result<()> {
 }
 
 async fn enabling_directly_at_the_home_takes_effect(ctx: CaseContext) -> Result<()> {
+    ensure!(
+        !matches!(ctx.target.kind, Kind::Moved(_)),
+        Skipped("only nodes can connect to managed etcd")
+    );
     let target = ctx.start_target().await?;
     let client = target.connect()?;
     let home = target.connect_home()?;
@@ -291,6 +308,18 @@ async fn member_list_requires_a_login(ctx: CaseContext) -> Result<()> {
     expect::refused(anonymous, Code::InvalidArgument, NO_USER)
 }
 
+/// Patroni requests the version before it logs in, and load balancers never log in.
+async fn version_and_health_need_no_login(ctx: CaseContext) -> Result<()> {
+    let target = enabled(&ctx).await?;
+    let root = login(&target, "root").await?;
+    let version = root.status(StatusRequest {}).await?.version;
+    let response = plain_http::get(target.address(), "/version").await?;
+    expect::same("status", response.status, StatusCode::OK)?;
+    expect::same("version", &response.json()?["etcdserver"], &json!(version))?;
+    let health = plain_http::get(target.address(), "/health?serializable=true").await?;
+    expect::same("health", health.status, StatusCode::OK)
+}
+
 async fn json_calls_carry_tokens(ctx: CaseContext) -> Result<()> {
     let target = enabled(&ctx).await?;
     let body = serde_json::json!({"name": "eve", "password": "eve-secret"}).to_string();
@@ -333,6 +362,7 @@ async fn json_calls_carry_tokens(ctx: CaseContext) -> Result<()> {
 }
 
 async fn authentication_is_disabled_by_default(ctx: CaseContext) -> Result<()> {
+    require_no_users(&ctx)?;
     let request = AuthenticateRequest {
         name: "root".to_owned(),
         password: "x".to_owned(),
@@ -350,6 +380,7 @@ async fn authentication_is_disabled_by_default(ctx: CaseContext) -> Result<()> {
 }
 
 async fn enabling_without_root_is_refused(ctx: CaseContext) -> Result<()> {
+    require_no_users(&ctx)?;
     let response = ctx.client()?.auth_enable(AuthEnableRequest {}).await;
     expect::refused(
         response,
@@ -359,6 +390,7 @@ async fn enabling_without_root_is_refused(ctx: CaseContext) -> Result<()> {
 }
 
 async fn status_reports_disabled(ctx: CaseContext) -> Result<()> {
+    require_no_users(&ctx)?;
     expect::same(
         "enabled",
         ctx.client()?

@@ -41,9 +41,45 @@ const HOME_BEFORE_3_6: &[&str] = &["etcd-3.4", "gateway-3.4", "etcd-3.5", "gatew
 
 const DEV: &[&str] = &["dev-"];
 
+/// This target has managed etcd, a standby and authentication.
+const MOVED: &[&str] = &["moved-"];
+
 const KNOWN: &[Difference] = &[
     Difference {
-        targets: &["etcd-3.7", "gateway-3.7", "region-3.7"],
+        targets: MOVED,
+        cases: &[
+            "headers::defragment_has_no_header",
+            "maintenance::defragment_leaves_the_keys",
+            "maintenance::removing_an_unknown_member_is_refused",
+            "maintenance::updating_an_unknown_member_is_refused",
+            "maintenance::promoting_an_unknown_member_is_refused",
+        ],
+        error: "because Meridian manages this etcd cluster",
+        reason: "clients cannot administer managed etcd",
+    },
+    Difference {
+        targets: MOVED,
+        cases: &["lease::longest_ttl_is_nine_billion_seconds"],
+        error: "ttl: got 1500000000",
+        reason: "sites limit a TTL to 47 years (decision 0019)",
+    },
+    Difference {
+        targets: MOVED,
+        cases: &[
+            "wire::message_above_the_transport_limit_is_refused",
+            "wire::connection_survives_an_oversized_message",
+        ],
+        error: "InvalidArgument \"etcdserver: request is too large\"",
+        reason: "a hub with standbys refuses a write that they cannot store before etcd receives it",
+    },
+    Difference {
+        targets: MOVED,
+        cases: &["locks::waiting_lock_can_be_cancelled"],
+        error: "2 in the queue, not 1",
+        reason: "with authentication on, etcd itself leaves the key of a cancelled waiter until its lease ends",
+    },
+    Difference {
+        targets: &["etcd-3.7", "gateway-3.7", "region-3.7", "moved-3.7"],
         cases: &["put::put_checks_the_lease_first_but_txn_the_key"],
         error: "a txn: want InvalidArgument",
         reason: "a transaction also checks the lease first since 3.7",
@@ -149,6 +185,7 @@ const KNOWN: &[Difference] = &[
             "auth::enabling_directly_at_the_home_takes_effect",
             "auth::disabling_restores_anonymous_access",
             "auth::json_calls_carry_tokens",
+            "auth::version_and_health_need_no_login",
         ],
         error: "implemented",
         reason: "the embedded home has no authentication",

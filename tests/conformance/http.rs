@@ -69,7 +69,7 @@ async fn readiness_probes_are_served(ctx: CaseContext) -> Result<()> {
 
 async fn watch(ctx: &CaseContext, create: Value) -> Result<JsonLines> {
     let body = json!({ "create_request": create }).to_string();
-    JsonLines::post(ctx.target.address(), "/v3/watch", &body).await
+    ctx.target.post_for_lines("/v3/watch", body).await
 }
 
 async fn watch_streams_json_lines(ctx: CaseContext) -> Result<()> {
@@ -123,7 +123,10 @@ async fn refused_watch_returns_a_json_line(ctx: CaseContext) -> Result<()> {
 async fn keepalive_returns_a_json_line(ctx: CaseContext) -> Result<()> {
     let id = ctx.client()?.grant(3600).await?;
     let body = json!({"ID": id.to_string()}).to_string();
-    let mut lines = JsonLines::post(ctx.target.address(), "/v3/lease/keepalive", &body).await?;
+    let mut lines = ctx
+        .target
+        .post_for_lines("/v3/lease/keepalive", body)
+        .await?;
     let line = lines.next().await?;
     let found = (&line["result"]["ID"], &line["result"]["TTL"]);
     expect::same("line", found, (&json!(id.to_string()), &json!("3600")))?;
@@ -133,10 +136,10 @@ async fn keepalive_returns_a_json_line(ctx: CaseContext) -> Result<()> {
 }
 
 async fn locks_and_elections(ctx: CaseContext) -> Result<()> {
-    let address = ctx.target.address();
+    let target = &ctx.target;
     let lease = ctx.client()?.grant(3600).await?.to_string();
     let call = |path: &'static str, body: Value| async move {
-        let response = plain_http::post(address, path, body.to_string()).await?;
+        let response = target.post(path, body.to_string()).await?;
         ensure!(
             response.status == StatusCode::OK,
             "{path}: {} {:?}",

@@ -13,7 +13,7 @@ cases!("json";
 );
 
 async fn post(ctx: &CaseContext, path: &str, body: Value) -> Result<(StatusCode, Value)> {
-    let response = plain_http::post(ctx.target.address(), path, body.to_string()).await?;
+    let response = ctx.target.post(path, body.to_string()).await?;
     Ok((response.status, response.json()?))
 }
 
@@ -343,7 +343,7 @@ async fn compaction_and_its_error(ctx: CaseContext) -> Result<()> {
 }
 
 async fn empty_body_is_an_empty_message(ctx: CaseContext) -> Result<()> {
-    let response = plain_http::post(ctx.target.address(), "/v3/kv/range", "").await?;
+    let response = ctx.target.post("/v3/kv/range", "").await?;
     is_error(
         (response.status, response.json()?),
         StatusCode::BAD_REQUEST,
@@ -354,7 +354,7 @@ async fn empty_body_is_an_empty_message(ctx: CaseContext) -> Result<()> {
 
 /// Checks only the status and the code. The message depends on the JSON library.
 async fn is_bad_request(ctx: &CaseContext, body: &'static str) -> Result<()> {
-    let response = plain_http::post(ctx.target.address(), "/v3/kv/range", body).await?;
+    let response = ctx.target.post("/v3/kv/range", body).await?;
     let json = response.json()?;
     expect::same(
         body,

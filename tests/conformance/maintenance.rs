@@ -82,7 +82,7 @@ async fn no_alarm_is_an_empty_list(ctx: CaseContext) -> Result<()> {
 }
 
 async fn nospace_alarm_refuses_puts_but_not_deletes(ctx: CaseContext) -> Result<()> {
-    let target: Target = ctx.start_target().await?;
+    let target = Target::with_members(ctx.target.kind, 1).await?;
     let client = target.connect()?;
     client.write("k", "1").await?;
     // etcd does not validate the member id of an alarm.
@@ -114,9 +114,18 @@ async fn nospace_alarm_refuses_puts_but_not_deletes(ctx: CaseContext) -> Result<
         .await?
         .alarms;
     expect::same("alarms", listed.len(), 1)?;
+    wait_for_health(&target, StatusCode::SERVICE_UNAVAILABLE).await?;
     client.alarm(alarm(AlarmAction::Deactivate, 7)).await?;
     client.write("k", "3").await?;
-    Ok(())
+    wait_for_health(&target, StatusCode::OK).await
+}
+
+async fn wait_for_health(target: &Target, status: StatusCode) -> Result<()> {
+    eventually(TIMEOUT, "/health follows the alarm", || async {
+        let response = plain_http::get(target.address(), "/health").await?;
+        expect::same("status", response.status, status)
+    })
+    .await
 }
 
 async fn hash_is_nonzero(ctx: CaseContext) -> Result<()> {

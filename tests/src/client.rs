@@ -93,6 +93,15 @@ impl Client {
         Ok(other)
     }
 
+    /// Returns a clone that logs in as root when the server asks for a token.
+    pub fn logging_in_as_root(&self) -> Self {
+        let (_, login) = Login::from_url(&as_root("http://"));
+        Self {
+            login,
+            ..self.clone()
+        }
+    }
+
     /// Returns a clone whose calls and streams fail while the cluster has no leader.
     pub fn requiring_leader(&self) -> Result<Self> {
         self.with("hasleader", "true")

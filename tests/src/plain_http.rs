@@ -124,8 +124,7 @@ pub struct JsonLines {
 }
 
 impl JsonLines {
-    pub async fn post(address: SocketAddr, path: &str, body: &str) -> Result<Self> {
-        let request = request(address, Method::POST, path, body.to_owned().into())?;
+    pub async fn call(address: SocketAddr, request: Request<Full<Bytes>>) -> Result<Self> {
         let mut client = connect(address).await?;
         let response =
             within(RESPONSE_TIMEOUT, "a response begins", client.send(request)).await??;

@@ -1,20 +1,24 @@
 //! Endpoints that must behave like etcd, for the conformance, differential and client tests.
 
-use std::{net::SocketAddr, time::Duration};
+mod sites;
+
+use std::net::SocketAddr;
 
 use anyhow::{Result, bail};
+use bytes::Bytes;
+use http::{Method, Request, header::AUTHORIZATION};
+use http_body_util::Full;
 
+use self::sites::{ROUND_TRIP, Sites};
 use crate::{
     client::Client,
     cluster::{Cluster, EtcdConfig, PROGRESS_INTERVAL},
     gateway::{Dev, Gateway, GatewayPlan},
     installation::{Installation, Plan, TOLERANT},
+    plain_http::{self, HttpResponse, JsonLines},
     release::Release,
     wan::Conditions,
 };
-
-/// Long enough to expose races, and short enough for hundreds of cases.
-const ROUND_TRIP: Duration = Duration::from_millis(6);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -23,6 +27,8 @@ pub enum Kind {
     Gateway(&'static Release),
     /// A gateway behind a delegate, a WAN and a hub.
     Region(&'static Release),
+    /// A gateway of two sites with authentication on, after every machine has restarted and the home has moved.
+    Moved(&'static Release),
     /// The remote region of `meridian dev`.
     DevEu,
 }
@@ -30,7 +36,8 @@ pub enum Kind {
 impl Kind {
     /// Returns every kind that can run with the tested releases.
     pub fn all() -> Result<Vec<Self>> {
-        let mut kinds = vec![Self::Region(Release::newest()?), Self::DevEu];
+        let newest = Release::newest()?;
+        let mut kinds = vec![Self::Region(newest), Self::Moved(newest), Self::DevEu];
         for release in Release::tested()? {
             kinds.extend([Self::Gateway(release), Self::Etcd(release)]);
         }
@@ -42,6 +49,7 @@ impl Kind {
             Self::Etcd(release) => format!("etcd-{}", release.version),
             Self::Gateway(release) => format!("gateway-{}", release.version),
             Self::Region(release) => format!("region-{}", release.version),
+            Self::Moved(release) => format!("moved-{}", release.version),
             Self::DevEu => "dev-eu".to_owned(),
         }
     }
@@ -49,7 +57,10 @@ impl Kind {
     /// Returns the home's etcd release, or `None` for the embedded home.
     pub fn release(self) -> Option<&'static Release> {
         match self {
-            Self::Etcd(release) | Self::Gateway(release) | Self::Region(release) => Some(release),
+            Self::Etcd(release)
+            | Self::Gateway(release)
+            | Self::Region(release)
+            | Self::Moved(release) => Some(release),
             Self::DevEu => None,
         }
     }
@@ -69,15 +80,32 @@ enum Processes {
     Etcd(Box<Cluster>),
     Gateway(Box<Gateway>, Box<Cluster>),
     Region(Box<Installation>),
+    Sites(Box<Sites>),
     Dev(Box<Dev>),
 }
 
 impl Target {
+    /// Starts a target. [`Kind::Moved`] has managed etcd, and its clients have the rights of root.
     pub async fn start(kind: Kind) -> Result<Self> {
-        Self::with_members(kind, 1).await
+        match kind {
+            Kind::Moved(_) => Ok(Self::of_sites(kind, Sites::moved(None).await?)),
+            Kind::Etcd(_) | Kind::Gateway(_) | Kind::Region(_) | Kind::DevEu => {
+                Self::with_members(kind, 1).await
+            }
+        }
     }
 
-    /// Starts a target whose etcd cluster has this many members.
+    /// Starts a target that has no users yet. The caller adds them, and then calls [`Self::restart_and_move`].
+    pub async fn without_users(kind: Kind) -> Result<Self> {
+        match kind {
+            Kind::Moved(_) => Ok(Self::of_sites(kind, Sites::without_users().await?)),
+            Kind::Etcd(_) | Kind::Gateway(_) | Kind::Region(_) | Kind::DevEu => {
+                Self::start(kind).await
+            }
+        }
+    }
+
+    /// Starts a target whose etcd [`cluster`](Self::cluster) has this many members, and belongs to the test.
     pub async fn with_members(kind: Kind, members: usize) -> Result<Self> {
         let etcd = format!("progress_notify_interval = \"{PROGRESS_INTERVAL:?}\"");
 
@@ -119,6 +147,10 @@ impl Target {
                 let address = proxies[regions.member("eu").await?];
                 (address, Processes::Region(regions.into()))
             }
+            Kind::Moved(release) => {
+                let sites = Sites::moved(Some(EtcdConfig::new(release, members))).await?;
+                (sites.address, Processes::Sites(sites.into()))
+            }
             Kind::DevEu => {
                 let flag = format!("--progress-notify-interval={PROGRESS_INTERVAL:?}");
                 let dev = Dev::start_with(ROUND_TRIP, &[flag, Dev::TOLERANT.to_owned()]).await?;
@@ -132,13 +164,59 @@ impl Target {
         })
     }
 
+    fn of_sites(kind: Kind, sites: Sites) -> Self {
+        Self {
+            kind,
+            address: sites.address,
+            processes: Processes::Sites(sites.into()),
+        }
+    }
+
+    /// Gives a target from [`Self::without_users`] the past that its kind promises. Only [`Kind::Moved`] has one.
+    pub async fn restart_and_move(&mut self) -> Result<()> {
+        match &mut self.processes {
+            Processes::Sites(sites) => sites.restart_and_move().await,
+            Processes::Etcd(_)
+            | Processes::Gateway(..)
+            | Processes::Region(_)
+            | Processes::Dev(_) => Ok(()),
+        }
+    }
+
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns a client with a new connection.
     pub fn connect(&self) -> Result<Client> {
-        Client::connect(&format!("http://{}", self.address))
+        let client = Client::connect(&format!("http://{}", self.address))?;
+        match &self.processes {
+            Processes::Sites(sites) => sites.log_in(client),
+            Processes::Etcd(_)
+            | Processes::Gateway(..)
+            | Processes::Region(_)
+            | Processes::Dev(_) => Ok(client),
+        }
+    }
+
+    /// Makes a call of the JSON API, with the same rights as [`Self::connect`].
+    pub async fn post(&self, path: &str, body: impl Into<Bytes>) -> Result<HttpResponse> {
+        plain_http::call(self.address, self.json_request(path, body.into())?).await
+    }
+
+    /// Like [`Self::post`], for a streaming response.
+    pub async fn post_for_lines(&self, path: &str, body: impl Into<Bytes>) -> Result<JsonLines> {
+        JsonLines::call(self.address, self.json_request(path, body.into())?).await
+    }
+
+    fn json_request(&self, path: &str, body: Bytes) -> Result<Request<Full<Bytes>>> {
+        let mut request = plain_http::request(self.address, Method::POST, path, body)?;
+        if let Processes::Sites(sites) = &self.processes
+            && let Some(token) = &sites.token
+        {
+            request.headers_mut().insert(AUTHORIZATION, token.parse()?);
+        }
+        Ok(request)
     }
 
     /// Returns a client that bypasses the gateway. For `meridian dev`, it uses the home region's gateway.
@@ -146,6 +224,7 @@ impl Target {
         match &self.processes {
             Processes::Etcd(cluster) | Processes::Gateway(_, cluster) => cluster.connect(0),
             Processes::Region(regions) => regions.home(),
+            Processes::Sites(sites) => sites.connect_home(),
             Processes::Dev(dev) => Client::connect(&format!("http://{}", dev.us)),
         }
     }
@@ -154,6 +233,7 @@ impl Target {
         match &mut self.processes {
             Processes::Etcd(cluster) | Processes::Gateway(_, cluster) => Ok(cluster),
             Processes::Region(regions) => Ok(&mut regions.clusters[0]),
+            Processes::Sites(sites) => sites.cluster(),
             Processes::Dev(_) => bail!("the embedded home is not an etcd cluster"),
         }
     }
@@ -165,6 +245,7 @@ impl Target {
                 gateway.process().log_tail() + "\n" + &cluster.log_tails()
             }
             Processes::Region(regions) => regions.log_tails(),
+            Processes::Sites(sites) => sites.installation.log_tails(),
             Processes::Dev(dev) => dev.process().log_tail(),
         }
     }
