@@ -10,7 +10,7 @@ use crate::{
     acl::Acl,
     cluster::Login,
     listener::{Listener, Port},
-    scope::Scope,
+    scope::{Scope, is_within},
     section::Section,
 };
 
@@ -34,6 +34,21 @@ pub(crate) fn scope_of(key: &str) -> Scope {
     own.map_or_else(|| Scope::of(key), |(_, scope)| *scope)
 }
 
+/// Returns the present name of a key that an earlier release had under another name.
+pub(crate) fn renamed_key(key: &str) -> Option<String> {
+    protocol_tables().iter().find_map(|table| {
+        let relative = table.relative(key)?;
+        let mut renamed = table.renamed.iter();
+        let (former, present) = renamed.find(|(former, _)| is_within(relative, former))?;
+        Some(format!("{present}{}", &relative[former.len()..]))
+    })
+}
+
+/// The problem with a key that is now named `present`.
+pub(crate) fn renamed_to(present: &str) -> String {
+    format!("has been renamed; use {present}")
+}
+
 /// Describes the table of one protocol. The keys in it are relative to that table.
 pub struct ProtocolTable {
     /// `gateway.NAME`.
@@ -52,6 +67,8 @@ pub struct ProtocolTable {
     pub advertise_key: Option<&'static str>,
     /// The keys that do not have [`Scope::Region`].
     pub scopes: &'static [(&'static str, Scope)],
+    /// The keys and tables that it no longer has, each with the full name that replaces it. They are refused with that name.
+    pub renamed: &'static [(&'static str, &'static str)],
     /// Whether a gateway with this table serves etcd clients only if it also has `[gateway.etcd]`.
     pub replaces_etcd: bool,
     /// Reads the table.
@@ -77,6 +94,7 @@ impl ProtocolTable {
             listen_key: "listen",
             advertise_key: None,
             scopes: &[],
+            renamed: &[],
             replaces_etcd: false,
             read,
         }
@@ -128,7 +146,12 @@ impl Protocols {
         let read = |table: &&ProtocolTable| {
             section
                 .key(table.name(), table.doc)
-                .optional_table(table.read)
+                .optional_table(|section: &mut Section<'_>| {
+                    for (former, present) in table.renamed {
+                        section.forbid(former, &renamed_to(present));
+                    }
+                    (table.read)(section)
+                })
         };
         // Every table is read, so that each reports its problems.
         let each: Vec<_> = protocol_tables().iter().map(read).collect();

@@ -8,7 +8,7 @@ use crate::{
     address::is_word,
     input::LoadError,
     node::{documented, read_file, read_root},
-    protocol::scope_of,
+    protocol::{renamed_key, renamed_to, scope_of},
     scope::{Scope, is_within},
     section::{Reader, suggest},
     values::{HIDDEN, Kind},
@@ -55,6 +55,7 @@ impl Setting {
                 "is specific to a machine; put it into meridian.toml there, and restart that node"
                     .to_owned()
             }
+            None if let Some(present) = renamed_key(key) => renamed_to(&present),
             None => {
                 let known: Vec<_> = Self::all()
                     .map(|(known, _)| known.replace("NAME", quota))

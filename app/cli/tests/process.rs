@@ -73,6 +73,36 @@ fn invalid_configuration_exits_with_2_and_lists_every_problem() {
 }
 
 #[test]
+fn former_names_are_refused_with_the_present_ones() {
+    let dir = TempDir::new().unwrap();
+    let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");
+    let renamed = "gateway.consul.acl: has been renamed; use gateway.acl";
+    let mut command = meridian();
+    command.args(["config", "check"]).arg(&file);
+    command.env("MERIDIAN__GATEWAY__CONSUL__ACL__DEFAULT_POLICY", "deny");
+    check(&command.output().unwrap(), 2, &[renamed]);
+
+    let table = "[gateway.consul.acl]\n";
+    fs::write(&file, fs::read_to_string(&file).unwrap() + table).unwrap();
+    let output = meridian().args(["run", "--config"]).arg(&file).output();
+    check(&output.unwrap(), 2, &[renamed]);
+
+    for (arguments, present) in [
+        (
+            "config set gateway.consul.acl.default_policy=deny",
+            "use gateway.acl.default_policy",
+        ),
+        ("remove eu/eu-1 --revoke-clients", "--stolen"),
+        ("pod --name a --uid b --values c", "--component"),
+    ] {
+        let mut command = meridian();
+        command.args(arguments.split(' '));
+        command.env("MERIDIAN_DIR", dir.path());
+        check(&command.output().unwrap(), 2, &[present]);
+    }
+}
+
+#[test]
 fn certificates_are_validated_before_binding() {
     let dir = TempDir::new().unwrap();
     let file = config_without_home(&dir, "127.0.0.1:0", "127.0.0.1:0");

@@ -37,6 +37,7 @@ pub(crate) static TABLE: ProtocolTable = ProtocolTable {
         ("service_files", Scope::Machine),
         ("wan_address", Scope::Machine),
     ],
+    renamed: &[("acl", "gateway.acl")],
     ..ProtocolTable::new(
         "gateway.consul",
         "Enables the Consul frontend: HTTP and DNS.",

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Arg, ArgAction, Args, builder::UnknownArgumentValueParser};
 use futures_util::future::join_all;
 use meridian_advice::Advice;
 use meridian_conf::is_within;
@@ -26,17 +26,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 #[group(skip)]
+#[command(arg = former_flag())]
 pub(crate) struct Options {
     /// The machine
     #[arg(value_name = "REGION/NAME")]
     id: String,
     /// Also end everything that it has issued or known: tokens, client certificates, the root and the archive's key.
     /// A machine that is still listed is locked out even if no home works
-    #[arg(long, visible_alias = "revoke-clients")]
+    #[arg(long)]
     stolen: bool,
     /// Act only on the earlier machines with this name, and keep the one that has replaced them
     #[arg(long)]
     former: bool,
+}
+
+/// Refuses the former name of `--stolen` with an error that has the present one.
+fn former_flag() -> Arg {
+    Arg::new("revoke-clients")
+        .long("revoke-clients")
+        .hide(true)
+        .action(ArgAction::SetTrue)
+        .value_parser(UnknownArgumentValueParser::suggest_arg("--stolen"))
 }
 
 pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
