@@ -1,6 +1,6 @@
 //! The campaigns on an installation from `init` and `join`, with a network namespace for each machine.
 //!
-//! [`faults`], [`machines`] and [`restore`] are the presets. They share the [`deployment`] and the [`workload`].
+//! [`faults`], [`machines`], [`restore`] and [`upgrade`] are the presets. They share the [`deployment`] and the [`workload`].
 
 mod clients;
 mod deployment;
@@ -8,9 +8,11 @@ mod expiry;
 mod faults;
 mod machines;
 mod nacos;
+mod probes;
 mod progress;
 mod requests;
 mod restore;
+mod upgrade;
 mod users;
 mod workload;
 

@@ -1,6 +1,7 @@
 //! Upgrades etcd, and Meridian from an earlier release, as `docs/upgrade.md` describes.
 //!
-//! `MERIDIAN_BIN` is the earlier release, and `MERIDIAN_UPGRADE_BIN` the new one.
+//! `MERIDIAN_BIN` is the earlier release, and `MERIDIAN_UPGRADE_BIN` the new one. The sites here have one machine and external etcd.
+//! `tests/faults/sites/upgrade.rs` upgrades larger sites with managed etcd, under the load of all protocols.
 
 use std::{
     env,
@@ -35,7 +36,8 @@ async fn upgrade_loses_no_write() -> Result<()> {
         .map(|(node, site)| Writer::balanced(&node.region, vec![node.endpoint(), site.endpoint()]))
         .collect();
 
-    upgrade_one_by_one_and_roll_back(sites, [&new, &old]).await?;
+    let result = go_back_and_upgrade(sites, &old, &new).await;
+    sites.explain(result)?;
 
     let mut reports = Vec::new();
     for (writer, region) in writers.into_iter().zip(REGIONS) {
@@ -225,26 +227,35 @@ async fn upgrade_etcd(sites: &mut Installation) -> Result<()> {
     check_history(sites, "eu", from, watchers, &[writer.end().await?]).await
 }
 
-async fn upgrade_one_by_one_and_roll_back(
-    sites: &mut Installation,
-    programs: [&Path; 2],
-) -> Result<()> {
-    // The same order in both directions puts old gateways behind new hubs, then new ones behind old hubs.
-    for program in programs {
-        for region in ["eu", "ap", "us"] {
-            replace(sites.site_mut(region), program).await?;
-            wait_for_writes(sites, "us").await?;
-            if region == "eu" {
-                // Each release hands over to the other, and writes state that the other reads later.
-                switch_over(sites, "us", "eu").await?;
-                switch_over(sites, "eu", "us").await?;
-            }
-        }
-        for node in 0..sites.gateways.len() {
-            replace(&mut sites.gateways[node], program).await?;
-            wait_for_writes(sites, "us").await?;
-        }
-        sites.site("eu").run_verify().await?.expect_success()?;
+/// The operator can go back only while some machine has the old release, so this returns from half-way.
+async fn go_back_and_upgrade(sites: &mut Installation, old: &Path, new: &Path) -> Result<()> {
+    // A new gateway is behind an old hub in `us`, and old gateways are behind a new hub while `eu` is the home.
+    for program in [new, old] {
+        replace(&mut sites.gateways[0], program).await?;
+        replace_site(sites, "eu", program).await?;
+    }
+    for region in ["eu", "ap", "us"] {
+        replace_site(sites, region, new).await?;
+    }
+    for node in 0..sites.gateways.len() {
+        replace(&mut sites.gateways[node], new).await?;
+        wait_for_writes(sites, "us").await?;
+    }
+    sites
+        .site("eu")
+        .run_verify()
+        .await?
+        .expect_success()
+        .map(drop)
+}
+
+async fn replace_site(sites: &mut Installation, region: &str, program: &Path) -> Result<()> {
+    replace(sites.site_mut(region), program).await?;
+    wait_for_writes(sites, "us").await?;
+    if region == "eu" {
+        // Each release hands over to the other, and writes state that the other reads later.
+        switch_over(sites, "us", "eu").await?;
+        switch_over(sites, "eu", "us").await?;
     }
     Ok(())
 }

@@ -1,10 +1,14 @@
 //! `cargo xtask suite NAME`: the tests that `cargo xtask test-all` leaves out, because they need further programs.
 
-use anyhow::Result;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
 
 use crate::{
     browser, chart,
-    dist::test::PreviousRelease,
     long_test::{Binary, LongTest},
     process, setup,
     workspace::Workspace,
@@ -31,15 +35,24 @@ pub(crate) enum Suite {
         #[command(flatten)]
         binary: Binary,
     },
-    /// Upgrade three regions from an earlier release, while clients write.
-    Upgrade(PreviousRelease),
+    /// Upgrade from an earlier release one machine at a time, and go back from half-way, while clients write. Needs network namespaces.
+    Upgrade {
+        /// The `meridian` of the earlier release.
+        #[arg(long, value_name = "FILE")]
+        previous: PathBuf,
+        #[command(flatten)]
+        binary: Binary,
+    },
 }
 
 // The arguments of `cargo test` that select each suite.
 const ADOPTION: &str = "--test it setup::guide_adopts";
 const ALERTS: &str = "--test moves monitoring::alerts";
 const KUBERNETES: &str = "--test moves kubernetes::";
-const UPGRADE: &str = "--test moves upgrade::upgrade_loses_no_write";
+const UPGRADES: [&str; 2] = [
+    "--test moves upgrade::upgrade_loses_no_write",
+    "--test faults sites::upgrade",
+];
 
 impl Suite {
     pub(crate) fn run(self, workspace: &Workspace) -> Result<()> {
@@ -60,11 +73,59 @@ impl Suite {
                 let settings = format!("EVENTS={events} KILLS={kills}");
                 LongTest::build(workspace, KUBERNETES, binary)?.run(&settings)
             }
-            Self::Upgrade(previous) => {
-                let current = Binary::default().resolve(workspace)?;
-                let test = LongTest::build(workspace, UPGRADE, previous.binary(workspace)?.into())?;
-                process::run(test.command("").env("MERIDIAN_UPGRADE_BIN", current))
+            Self::Upgrade { previous, binary } => {
+                let current = binary.resolve(workspace)?;
+                require_different(&previous, &current)?;
+                for selection in UPGRADES {
+                    let test = LongTest::build(workspace, selection, previous.clone().into())?;
+                    process::run(test.command("").env("MERIDIAN_UPGRADE_BIN", &current))?;
+                }
+                Ok(())
             }
         }
+    }
+}
+
+/// An upgrade from a binary to itself passes whatever a release has broken. Versions cannot show that, because two builds can have the same.
+fn require_different(previous: &Path, current: &Path) -> Result<()> {
+    let read =
+        |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+    ensure!(
+        read(previous)? != read(current)?,
+        "--previous {} is the same binary as the one under test. Name the binary of an earlier release",
+        previous.display()
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{FromArgMatches, Subcommand, error::ErrorKind};
+
+    use super::*;
+
+    #[test]
+    fn upgrade_has_no_default_for_the_previous_binary() {
+        let parse = |arguments: &str| {
+            let command = Suite::augment_subcommands(clap::Command::new("suite"));
+            Suite::from_arg_matches(&command.try_get_matches_from(arguments.split(' '))?)
+        };
+        let error = parse("suite upgrade").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::MissingRequiredArgument);
+        parse("suite upgrade --previous old").unwrap();
+    }
+
+    #[test]
+    fn upgrade_refuses_a_copy_of_the_current_binary() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [("current", "new"), ("copy", "new"), ("previous", "old")];
+        let [current, copy, previous] = files.map(|(name, contents)| {
+            let path = dir.path().join(name);
+            fs::write(&path, contents).unwrap();
+            path
+        });
+        let error = require_different(&copy, &current).unwrap_err();
+        assert!(error.to_string().contains("the same binary"), "{error}");
+        require_different(&previous, &current).unwrap();
     }
 }

@@ -24,7 +24,8 @@ pub(super) struct Workload {
     pub(super) tasks: JoinSet<()>,
     leased: LeasedKeys,
     compactor: Arc<Compactor>,
-    clients: Option<(Clients, Administrator)>,
+    clients: Option<Clients>,
+    administrator: Option<Administrator>,
 }
 
 impl Workload {
@@ -56,6 +57,7 @@ impl Workload {
             leased,
             compactor,
             clients: None,
+            administrator: None,
         })
     }
 
@@ -66,13 +68,24 @@ impl Workload {
         round: usize,
         admin_machine: usize,
     ) -> Result<()> {
+        self.start_data_clients(runner, round).await?;
+        let administrator = Administrator::start(&runner.world, &self.roles, admin_machine, round);
+        self.administrator = Some(administrator.await?);
+        Ok(())
+    }
+
+    /// Like [`Self::start_clients`], but nobody changes users. etcd refuses a write that is in flight during such a change.
+    pub(super) async fn start_data_clients(
+        &mut self,
+        runner: &mut Runner,
+        round: usize,
+    ) -> Result<()> {
         let world = &runner.world;
         let clients = Clients::start(world, self.roles.hub, round, &mut runner.rng).await?;
         self.compactor
             .revision
             .store(clients.compactable(), Relaxed);
-        let administrator = Administrator::start(world, &self.roles, admin_machine, round).await?;
-        self.clients = Some((clients, administrator));
+        self.clients = Some(clients);
         Ok(())
     }
 
@@ -93,12 +106,19 @@ impl Workload {
     /// Stops the clients of [`Self::start_clients`], and reports the violations that they have observed.
     pub(super) async fn check_clients(&mut self, runner: &mut Runner) -> Result<()> {
         runner.note("  checking");
-        let (clients, administrator) = self.clients.take().context("no clients run")?;
+        let clients = self.clients.take().context("no clients run")?;
+        let administrator = self.administrator.take();
+        let check_users = async {
+            match administrator {
+                Some(administrator) => administrator.check(&runner.world, &self.roles).await,
+                None => Ok(0),
+            }
+        };
         let operations = &mut runner.summary.operations;
         operations.add("compactions", self.compactor.compactions.swap(0, Relaxed));
         let (violations, users) = tokio::join!(
             clients.check(&runner.world, self.roles.hub, operations),
-            administrator.check(&runner.world, &self.roles)
+            check_users
         );
         let users = users.map(|count| operations.add("changed users", count));
         for violation in violations? {

@@ -1,11 +1,11 @@
 //! `cargo xtask test-dist`: installs and runs the files of a release.
 
-use std::path::{PathBuf, absolute};
+use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 
 use super::release::{VERSION, output_dir};
-use crate::{build, chart, process, workspace::Workspace};
+use crate::{chart, long_test::Binary, process, workspace::Workspace};
 
 /// The scripts in `tests/deploy`.
 const SUITES: [&str; 8] = [
@@ -24,26 +24,10 @@ pub(crate) struct DistOptions {
     /// The tests to run.
     #[arg(value_parser = SUITES, default_values = SUITES)]
     suites: Vec<String>,
-    #[command(flatten)]
-    previous: PreviousRelease,
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct PreviousRelease {
-    /// The binary of an earlier release or commit. Until there is a release, the default is this commit's.
+    /// The binary in the package from which `deb` and `rpm` upgrade. With the default, this commit's debug build, they test
+    /// only the package's scripts.
     #[arg(long, value_name = "FILE")]
     previous: Option<PathBuf>,
-}
-
-impl PreviousRelease {
-    /// Returns the absolute path of that binary.
-    pub(crate) fn binary(&self, workspace: &Workspace) -> Result<PathBuf> {
-        if let Some(path) = &self.previous {
-            return Ok(absolute(path)?);
-        }
-        build::run(workspace)?;
-        Ok(workspace.binary("debug", "meridian"))
-    }
 }
 
 pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<()> {
@@ -61,7 +45,8 @@ pub(crate) fn artifacts(workspace: &Workspace, options: &DistOptions) -> Result<
         script.arg(format!("tests/deploy/{suite}.sh"));
         script.env("ARTIFACTS", &artifacts).env("VERSION", VERSION);
         if ["deb", "rpm"].contains(&suite.as_str()) {
-            script.env("PREVIOUS", options.previous.binary(workspace)?);
+            let previous = options.previous.clone().map(Binary::from);
+            script.env("PREVIOUS", previous.unwrap_or_default().resolve(workspace)?);
         }
         if ["chart", "kubelet"].contains(&suite.as_str()) {
             chart::install_tools(workspace)?;
