@@ -72,6 +72,7 @@ fn join(machine: &Machine, client_ca: &str) -> Result<()> {
     }
     record.invitations.push(Invitation {
         hash: vec![1],
+        kept_id: None,
         region: machine.region.clone(),
         role: machine.role,
         expires: Invitation::NEVER,

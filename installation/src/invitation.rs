@@ -51,6 +51,9 @@ pub struct Invitation {
     /// The SHA-256 hash of the token's ticket, which is the hash of its secret.
     #[serde(rename = "hash")]
     pub(crate) hash: Vec<u8>,
+    /// The token's id, if a migration has changed the hash from which that id was derived.
+    #[serde(rename = "id", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) kept_id: Option<String>,
     /// The region of the machines that may join.
     #[serde(rename = "region")]
     pub region: String,
@@ -156,11 +159,9 @@ impl Invitation {
 
     /// Returns the public name of the token.
     pub fn id(&self) -> String {
-        self.hash
-            .iter()
-            .take(6)
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
+        let bytes = self.hash.iter().take(6);
+        let derive = || bytes.map(|byte| format!("{byte:02x}")).collect();
+        self.kept_id.clone().unwrap_or_else(derive)
     }
 
     pub(crate) fn check(&self) -> Result<()> {

@@ -87,6 +87,7 @@ impl Token {
         let expires = unix_ms().saturating_add(lifetime.as_millis().try_into()?);
         let invitation = Invitation {
             hash: token_hash(&secret),
+            kept_id: None,
             region: region.to_owned(),
             role,
             expires,

@@ -1209,6 +1209,7 @@ pub(crate) mod tests {
     ) -> Result<()> {
         let token = Invitation {
             hash: vec![1],
+            kept_id: None,
             region: region.into(),
             role,
             expires: 10,
@@ -1558,6 +1559,7 @@ pub(crate) mod tests {
         join(record, "eu", "a", Role::Site);
         let token = Invitation {
             hash: vec![2],
+            kept_id: None,
             region: "eu".into(),
             role: Role::Gateway,
             expires: i64::MAX,
@@ -1582,6 +1584,7 @@ pub(crate) mod tests {
         let tokens =
             [(3, vec![]), (4, vec!["eu/".to_owned()])].map(|(hash, prefixes)| Invitation {
                 hash: vec![hash],
+                kept_id: None,
                 region: "eu".into(),
                 role: Role::Gateway,
                 expires: Invitation::NEVER,

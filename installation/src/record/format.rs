@@ -1,9 +1,11 @@
 //! Reads a stored [`Record`] of any format: in a machine's directory, and in etcd.
 //!
-//! Format 1 calls `uses_arbiter_cluster` `has_arbiter`, and its grants name the catalog's former keys. Both formats have `"format": 1`,
-//! so the name of that field tells them apart. The migration keeps the record's version, and gives the same result on every
-//! machine, so the machines still agree on the record afterwards.
+//! Format 1 calls `uses_arbiter_cluster` `has_arbiter`, and its grants name the catalog's former keys. It stores
+//! a token's ticket, where format 2 stores the hash of that ticket. Both formats have `"format": 1`, so the name of the arbiter's field
+//! tells them apart. The migration keeps the record's version, and gives the same result on every machine,
+//! so the machines still agree on the record afterwards.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_format::{Format, FormatError};
 use serde_json::{Map, Value};
 
@@ -42,6 +44,9 @@ fn from_format_1(json: &[u8]) -> Option<Record> {
     }
     for invitation in &mut record.invitations {
         follow_moved_keys(&mut invitation.grant);
+        // The id stays, because revocations that the record lacks, the chart's Secrets and operators refer to it.
+        invitation.kept_id = Some(invitation.id());
+        invitation.hash = digest(&SHA256, &invitation.hash).as_ref().to_vec();
     }
     Some(record)
 }
@@ -67,6 +72,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         invitation::Invitation,
+        protocol::{hash, token_hash},
         record::{Role, tests::machine},
     };
 
@@ -86,6 +92,7 @@ pub(crate) mod tests {
             site_generations: [("us".into(), [(7, meridian_revlog::Epoch::FIRST)].into())].into(),
             invitations: vec![Invitation {
                 hash: vec![1],
+                kept_id: None,
                 region: "us".into(),
                 role: Role::Gateway,
                 expires: Invitation::NEVER,
@@ -101,8 +108,20 @@ pub(crate) mod tests {
     fn format_1_keeps_its_arbiter_and_its_grants_follow_the_catalog() {
         let old = in_format_1(&record(&["app/", "meridian/v1/consul/"]));
         assert!(is_format_1(old.as_bytes()));
-        let expected = record(&["app/", "meridian/v1/consul/", "meridian/v1/catalog/"]);
+        let mut expected = record(&["app/", "meridian/v1/consul/", "meridian/v1/catalog/"]);
+        expected.invitations[0].hash = hash(&[1]);
+        expected.invitations[0].kept_id = Some("01".into());
         assert_eq!(Record::decode(old.as_bytes()), Ok(expected));
+    }
+
+    #[test]
+    fn token_of_format_1_keeps_its_secret_and_its_id() {
+        let mut old = record(&[]);
+        old.invitations[0].hash = hash(b"secret");
+        let migrated = Record::decode(in_format_1(&old).as_bytes()).unwrap();
+        let stored = Record::decode(&serde_json::to_vec(&migrated).unwrap()).unwrap();
+        assert_eq!(stored.invitations[0].hash, token_hash(b"secret"));
+        assert_eq!(stored.invitations[0].id(), old.invitations[0].id());
     }
 
     #[test]

@@ -20,6 +20,7 @@ use crate::{
 async fn invite(world: &World, secret: u8, prefix: &str) -> Result<String> {
     let invitation = Invitation {
         hash: token_hash(&[secret]),
+        kept_id: None,
         region: "us".into(),
         role: Role::Gateway,
         expires: Invitation::NEVER,

@@ -13,6 +13,7 @@ impl World {
         let secret = machine.id().to_string().into_bytes();
         let invitation = Invitation {
             hash: token_hash(&secret),
+            kept_id: None,
             region: machine.region,
             role: machine.role,
             expires: Invitation::NEVER,

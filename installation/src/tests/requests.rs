@@ -24,6 +24,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
     let id = victim.id().to_string();
     let token = Invitation {
         hash: token_hash(&FORGED_TOKEN),
+        kept_id: None,
         region: caller.region.clone(),
         role: Role::Site,
         expires: Invitation::NEVER,

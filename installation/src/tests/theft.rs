@@ -128,6 +128,7 @@ async fn add_gateway(world: &World) -> Result<usize> {
         .await?;
     let token = Invitation {
         hash: token_hash(&TOKEN),
+        kept_id: None,
         region: "us".into(),
         role: Role::Gateway,
         expires: Invitation::NEVER,

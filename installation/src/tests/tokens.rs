@@ -13,6 +13,7 @@ const RECORD_BYTES_MAX: usize = 768 << 10;
 fn token(hash: u8, region: &str, role: Role) -> Invitation {
     Invitation {
         hash: vec![hash],
+        kept_id: None,
         region: region.to_owned(),
         role,
         expires: Invitation::NEVER,
