@@ -3,7 +3,7 @@
 use anyhow::{Context, Error, Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use meridian_admin::client::{self, AdminClient};
-use meridian_node::logins::{Line, NamespaceLogin, PATH, Request};
+use meridian_node::logins::{Line, NamespaceLogin, PATH, Request, UnconfirmedToken};
 use serde_json::json;
 
 use crate::command::{Exit, report, show, show_warning};
@@ -18,6 +18,28 @@ pub(crate) enum Command {
     Delete(DeleteOptions),
     /// Turn logins and Consul's ACLs off on all gateways, after you have unset gateway.acl
     Disable(AdminClient),
+    /// List, accept or reject the ACL tokens that an upgrade has suspended
+    Review(ReviewOptions),
+}
+
+#[derive(Args)]
+#[command(
+    after_help = "Examples:\n  meridian logins review\n  meridian logins review --accept first\n  meridian logins review --reject second"
+)]
+pub(crate) struct ReviewOptions {
+    /// Make a token work: a name from the list, or a whole set, first or second (repeatable)
+    #[arg(long, value_name = "TOKEN", value_delimiter = ',')]
+    accept: Vec<String>,
+    /// Delete a token, or a whole set (repeatable)
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        value_delimiter = ',',
+        conflicts_with = "accept"
+    )]
+    reject: Vec<String>,
+    #[command(flatten)]
+    admin: AdminClient,
 }
 
 #[derive(Args)]
@@ -57,11 +79,27 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
         Command::List(admin) => (Request::List, admin),
         Command::Delete(DeleteOptions { name, admin }) => (Request::Delete(name), admin),
         Command::Disable(admin) => (Request::Disable, admin),
+        Command::Review(ReviewOptions {
+            accept,
+            reject,
+            admin,
+        }) => {
+            let request = if !accept.is_empty() {
+                Request::Accept(accept)
+            } else if !reject.is_empty() {
+                Request::Reject(reject)
+            } else {
+                Request::Review
+            };
+            (request, admin)
+        }
     };
     request.check().map_err(Error::msg)?;
     crate::dev::select_if_alone(&mut admin).await;
     let mut is_done = false;
     let mut logins = Vec::new();
+    let mut tokens = Vec::new();
+    let mut count = 0;
     let mut each = |text: &str| {
         let line: Line = serde_json::from_str(text)
             .context("the node sent an invalid line; check that it runs the same release")?;
@@ -69,6 +107,8 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
             // Scripts capture the output, so it has nothing but the password.
             Line::Password(password) => report(&password, json!({ "password": password })),
             Line::Login(login) => logins.push(login),
+            Line::Unconfirmed(token) => tokens.push(token),
+            Line::Count(changed) => count = changed,
             Line::Warning(warning) => show_warning(&warning),
             Line::Done => is_done = true,
             Line::Failed(reason) => bail!("{reason}"),
@@ -87,8 +127,34 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
         Request::Disable => show(
             "Logins are off, unless another gateway still has gateway.acl. They remain stored.",
         ),
+        Request::Review => report(&describe_tokens(&tokens), &tokens),
+        Request::Accept(_) => report(
+            &format!("Accepted {count} tokens."),
+            json!({ "accepted": count }),
+        ),
+        Request::Reject(_) => report(
+            &format!("Deleted {count} tokens."),
+            json!({ "rejected": count }),
+        ),
     }
     Ok(Exit::Success)
+}
+
+fn describe_tokens(tokens: &[UnconfirmedToken]) -> String {
+    if tokens.is_empty() {
+        return "No token is suspended.".to_owned();
+    }
+    // A stranger may have written the description and the identities, so both are escaped.
+    let line = |token: &UnconfirmedToken| {
+        let UnconfirmedToken {
+            name,
+            description,
+            created,
+            rights,
+        } = token;
+        format!("{name}  {created}  {description:?}  {rights:?}")
+    };
+    tokens.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 fn describe(logins: &[NamespaceLogin]) -> String {

@@ -1,4 +1,5 @@
-//! `POST /logins` on the admin port: creates, lists and deletes the logins for namespaces (decision 0053).
+//! `POST /logins` on the admin port: creates, lists and deletes the logins for namespaces (decision 0053), and
+//! reviews the tokens that a migration has suspended (decision 0057).
 //!
 //! A password gives access to data. So while etcd's authentication is on, an operator's credential is not enough, as
 //! in `keys`: the request needs the local token, whose holder can read the node's own passwords anyway.
@@ -8,7 +9,7 @@ use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use meridian_admin::server::{Action, Operator};
 use meridian_advice::Advice;
-pub use meridian_catalog::permissions::NamespaceLogin;
+pub use meridian_catalog::permissions::{NamespaceLogin, UnconfirmedToken};
 use meridian_catalog::{
     CatalogHandle,
     permissions::{Access, Rule},
@@ -23,7 +24,7 @@ use meridian_runtime::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::protocols::{PROTOCOLS, stored_logins};
+use crate::protocols::{PROTOCOLS, stored_logins, unconfirmed};
 
 /// The path of the action. Its query is a [`Request`], and each line of its output is a [`Line`] in JSON.
 pub const PATH: &str = "/logins";
@@ -34,9 +35,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// With these, a query has under 10 KiB, and the admin port accepts 16 KiB.
 const NAME_BYTES_MAX: usize = 64;
 const NAMESPACES_MAX: usize = 128;
+const TOKENS_MAX: usize = 128;
 
-const NO_CATALOG: &str =
-    "this node serves no protocol that has logins; use a gateway that serves Nacos clients";
+const NO_CATALOG: &str = "this node serves no protocol that has logins; use a gateway that serves Nacos or Consul clients";
 
 const NEEDS_LOCAL_TOKEN: &str = "unless etcd's authentication is off, only the node's own user may manage logins; run \
     the command on the node's machine";
@@ -52,6 +53,12 @@ pub enum Request {
     Delete(String),
     /// Stops all gateways from enforcing logins and ACLs.
     Disable,
+    /// Lists the suspended tokens.
+    Review,
+    /// Makes the suspended tokens with these names, or of these sets, work.
+    Accept(Vec<String>),
+    /// Deletes them.
+    Reject(Vec<String>),
 }
 
 /// A line of the response. The last one is [`Line::Done`] or [`Line::Failed`].
@@ -62,6 +69,10 @@ pub enum Line {
     Password(String),
     /// An entry of the list.
     Login(NamespaceLogin),
+    /// A suspended token.
+    Unconfirmed(UnconfirmedToken),
+    /// How many tokens were accepted or rejected.
+    Count(usize),
     /// Something that the operator still has to do.
     Warning(String),
     /// The request has succeeded.
@@ -86,7 +97,22 @@ impl Request {
                 namespaces.try_for_each(|namespace| check_name("the namespace", namespace))
             }
             Self::Delete(name) => check_name("the login's name", name),
-            Self::List | Self::Disable => Ok(()),
+            Self::Accept(tokens) | Self::Reject(tokens) => {
+                if !(1..=TOKENS_MAX).contains(&tokens.len()) {
+                    return Err(format!(
+                        "name 1 to {TOKENS_MAX} tokens at a time, or a whole set"
+                    ));
+                }
+                let is_valid = |name: &String| name.len() <= NAME_BYTES_MAX && is_word(name, ".-");
+                match tokens.iter().find(|name| !is_valid(name)) {
+                    Some(name) => Err(format!(
+                        "{name:?} names no token; use first, second, or a name that `{}` prints",
+                        Advice::LoginsReview
+                    )),
+                    None => Ok(()),
+                }
+            }
+            Self::List | Self::Disable | Self::Review => Ok(()),
         }
     }
 }
@@ -107,6 +133,9 @@ impl fmt::Display for Request {
             Self::List => f.write_str("list"),
             Self::Delete(name) => write!(f, "delete&name={name}"),
             Self::Disable => f.write_str("disable"),
+            Self::Review => f.write_str("review"),
+            Self::Accept(tokens) => write!(f, "accept&token={}", tokens.join("&token=")),
+            Self::Reject(tokens) => write!(f, "reject&token={}", tokens.join("&token=")),
         }
     }
 }
@@ -118,11 +147,13 @@ impl FromStr for Request {
         let mut parts = text.split('&');
         let command = parts.next().unwrap_or_default();
         let mut login = NamespaceLogin::default();
+        let mut tokens = Vec::new();
         for part in parts {
             match (command, part.split_once('=')) {
                 ("create" | "delete", Some(("name", name))) => name.clone_into(&mut login.name),
                 ("create", Some(("read", namespace))) => login.read.push(namespace.to_owned()),
                 ("create", Some(("write", namespace))) => login.write.push(namespace.to_owned()),
+                ("accept" | "reject", Some(("token", name))) => tokens.push(name.to_owned()),
                 _ => return Err(format!("unknown option {part:?}")),
             }
         }
@@ -131,7 +162,10 @@ impl FromStr for Request {
             "list" => Self::List,
             "delete" => Self::Delete(login.name),
             "disable" => Self::Disable,
-            other => return Err(format!("{other:?} is not create, list, delete or disable")),
+            "review" => Self::Review,
+            "accept" => Self::Accept(tokens),
+            "reject" => Self::Reject(tokens),
+            other => return Err(format!("{other:?} is not a command for logins")),
         };
         request.check()?;
         Ok(request)
@@ -221,6 +255,24 @@ async fn run(store: &Store, request: Request) -> Result<Vec<Line>> {
         Request::Disable => {
             stored_logins::disable(store).await?;
             Ok(Vec::new())
+        }
+        Request::Review => {
+            let tokens = unconfirmed::list(store).await?;
+            Ok(tokens.into_iter().map(Line::Unconfirmed).collect())
+        }
+        Request::Accept(tokens) => {
+            let (count, refused) = unconfirmed::accept(store, &tokens).await?;
+            ensure!(
+                refused.is_empty(),
+                "accepted {count} tokens, but not those for which a working token has the same accessor id or \
+                 secret: {}. Reject them, or delete the working tokens first",
+                refused.join(", ")
+            );
+            Ok(vec![Line::Count(count)])
+        }
+        Request::Reject(tokens) => {
+            let count = unconfirmed::reject(store, &tokens).await?;
+            Ok(vec![Line::Count(count)])
         }
     }
 }

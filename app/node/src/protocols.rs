@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use meridian_catalog::CatalogSetup;
 use meridian_conf::{Conf, Login};
 use meridian_frontend::{CatalogUse, Opened, Protocol};
-pub(crate) use meridian_gateway_consul::logins as stored_logins;
+pub(crate) use meridian_gateway_consul::{logins as stored_logins, unconfirmed};
 use meridian_history::protocol::Presentation;
 use meridian_keyspace::KeyScope;
 

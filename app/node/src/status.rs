@@ -81,6 +81,11 @@ impl Components {
         if self.is_stopping.load(Ordering::Relaxed) {
             return self.not_serving();
         }
+        if let Some(catalog) = &self.catalog
+            && let Err(error) = catalog.store.catalog.check_format()
+        {
+            return Some(error.to_string());
+        }
         match (&self.driver, self.health()) {
             (Some(driver), health) => driver.not_ready(health),
             (None, Health::Broken(reason)) => Some(reason),

@@ -8,13 +8,16 @@ mod index;
 mod pending;
 mod region;
 
-use std::sync::{Arc, Weak};
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
 
 use meridian_engine::DerivedState;
 use meridian_keyspace::{Change, SharedKeyspace};
 use parking_lot::RwLock;
 
-use crate::keys;
+use crate::{format::FormatError, keys};
 pub use change::{Topic, Waiter};
 pub use index::{CatalogIndex, Extension};
 pub(crate) use pending::RecordChange;
@@ -23,6 +26,8 @@ pub use region::{Instance, Instances, NodeEntry, RegionIndex, insert_or_remove};
 /// The index, and the blocking queries that wait for it to change.
 pub struct Catalog {
     index: RwLock<CatalogIndex>,
+    /// Whether the index's format is in the way. Each request asks, so this spares it the lock.
+    has_format_error: AtomicBool,
     waiters: change::Waiters,
     /// It has no records, so its settings can be read without the lock.
     pub(crate) extension: Option<Box<dyn Extension>>,
@@ -38,6 +43,7 @@ impl Catalog {
     ) -> Arc<Self> {
         Arc::new(Self {
             index: CatalogIndex::new(Weak::new(), None, extension.as_deref()).into(),
+            has_format_error: AtomicBool::new(false),
             waiters: change::Waiters::default(),
             extension,
             untranslated_region,
@@ -58,6 +64,20 @@ impl Catalog {
         [keys::PREFIX.as_bytes()]
             .into_iter()
             .chain(others.into_iter().flatten())
+    }
+
+    /// Fails unless the stored keys have the format that this release serves.
+    pub fn check_format(&self) -> Result<(), FormatError> {
+        if self.has_format_error.load(SeqCst) {
+            self.read(|index| index.format.check())
+        } else {
+            Ok(())
+        }
+    }
+
+    fn note_format(&self, index: &CatalogIndex) {
+        self.has_format_error
+            .store(index.format.check().is_err(), SeqCst);
     }
 
     /// Whether other regions appear with their WAN addresses.
@@ -85,6 +105,7 @@ impl Catalog {
     pub fn update(&self, change: impl FnOnce(&mut CatalogIndex)) {
         let mut index = self.index.write();
         change(&mut index);
+        self.note_format(&index);
         let topics = index.flush();
         drop(index);
         self.waiters.wake(&topics);
@@ -100,7 +121,9 @@ impl DerivedState for Catalog {
         );
         let load = |prefix| keys::scan(keyspace, prefix, |record| index.apply(record));
         let revision = self.prefixes().map(load).fold(0, u64::max);
-        self.index.write().replace_with(index, revision);
+        let mut current = self.index.write();
+        current.replace_with(index, revision);
+        self.note_format(&current);
     }
 
     fn on_installed(&self) {

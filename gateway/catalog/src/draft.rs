@@ -3,7 +3,10 @@
 //!
 //! A *regional* draft also reads the pending changes of the catalog, and its writes become new ones.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use meridian_engine::quota::{Size, Write};
@@ -37,6 +40,8 @@ pub struct Draft {
     pub(crate) is_outdated: bool,
     /// The stamps of merged changes. Other writes of catalog records get new ones.
     stamps: BTreeMap<Vec<u8>, Stamp>,
+    /// The keys whose values are written as they are: with the stamp that they have, and of any size.
+    verbatim: BTreeSet<Vec<u8>>,
     revision: Revision,
     /// Whether to read at `revision` instead of the replica's current revision.
     is_snapshot: bool,
@@ -108,6 +113,7 @@ impl Draft {
             takes_global_lock: false,
             is_outdated: false,
             stamps: BTreeMap::new(),
+            verbatim: BTreeSet::new(),
             is_snapshot: false,
             has_failed_read: false,
             read_keys: BTreeMap::new(),
@@ -222,6 +228,12 @@ impl Draft {
         self.writes.insert(key, Some((value.into(), lease)));
     }
 
+    /// Writes a value that was stored under another key.
+    pub(crate) fn put_verbatim(&mut self, key: Vec<u8>, value: Bytes) {
+        self.verbatim.insert(key.clone());
+        self.put_leased(key, value.into(), LeaseId::NONE);
+    }
+
     /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, key: &[u8]) -> bool {
         let exists = self.exists(key);
@@ -332,6 +344,10 @@ impl Draft {
                 }
                 continue;
             };
+            if self.verbatim.contains(&key[..]) {
+                ops.push(WriteOp::Put { key, value, lease });
+                continue;
+            }
             check_size(&key, &value, catalog.record_bytes_max(&key))?;
             let new_stamp = || {
                 keys::is_catalog_record(&key)

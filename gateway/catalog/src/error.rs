@@ -3,6 +3,8 @@
 use meridian_home::CallError;
 use meridian_keyspace::txn::TXN_OPS_MAX;
 
+use crate::format::FormatError;
+
 /// The result of an operation on the catalog.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -14,6 +16,8 @@ pub enum Error {
     ReplicaLoading,
     #[error("this gateway is loading its region's catalog; retry")]
     RegionLoading,
+    #[error(transparent)]
+    Format(#[from] FormatError),
     #[error("the transaction's revision was compacted during the read; retry")]
     Compacted,
     /// The home has not confirmed a read, for this reason.

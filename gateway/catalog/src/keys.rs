@@ -17,9 +17,12 @@
 //! | `gateway/REGION/NAME` | a live gateway and its node, on a lease |
 //! | `members/REGION` | the gateways that may end the region's sessions |
 //! | `acl/` | the tokens of all protocols that use the catalog. The extension defines and indexes them |
+//! | `acl/unconfirmed/SET.ID` | a token that works only once an operator has confirmed it |
+//! | `format` | the [version](crate::format) of all these keys |
 
 use std::{borrow::Borrow, sync::Arc};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_keyspace::{KeyRange, RangeQuery, Record, SharedKeyspace, shared::Step};
 
 /// The prefix of the catalog's records.
@@ -27,6 +30,9 @@ pub const PREFIX: &str = "meridian/v1/catalog/";
 
 /// The prefix of the tokens and their rules.
 pub const ACL_PREFIX: &str = "meridian/v1/catalog/acl/";
+
+/// The prefix of the tokens that a migration has suspended.
+pub const UNCONFIRMED: &str = "meridian/v1/catalog/acl/unconfirmed/";
 
 const REMOVED: &str = "meridian/v1/catalog/removed/";
 
@@ -179,6 +185,32 @@ pub fn coordinate(region: &str, node: &str) -> Vec<u8> {
 /// The key of a live gateway.
 pub fn gateway(region: &str, name: &str) -> Vec<u8> {
     path("gateway", &[region, name])
+}
+
+/// The key that reserves the name of an ACL record. It has only a hash, because keys appear in logs and a token's
+/// name is its secret.
+pub fn acl_name(kind: &str, name: &str) -> Vec<u8> {
+    let hash = digest(&SHA256, format!("{kind}/{name}").as_bytes());
+    let hex: String = (hash.as_ref().iter())
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    path("acl", &["name", &hex])
+}
+
+/// Which of two independent sets of ACLs a suspended token comes from.
+#[derive(Clone, Copy)]
+pub(crate) enum TokenSet {
+    First,
+    Second,
+}
+
+/// The key of a suspended token. Both sets can have a token with the same id.
+pub(crate) fn unconfirmed_token(set: TokenSet, id: &[u8]) -> Vec<u8> {
+    let set = match set {
+        TokenSet::First => "first.",
+        TokenSet::Second => "second.",
+    };
+    [UNCONFIRMED.as_bytes(), set.as_bytes(), id].concat()
 }
 
 /// Returns the key of a record of any kind.

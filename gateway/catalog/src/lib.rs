@@ -3,7 +3,7 @@
 //! The records are ordinary etcd keys. This crate has no listener: a frontend
 //! translates its protocol into calls of a [`store::Store`]. From the bottom up, the layers are:
 //!
-//! 1. Data: [`keys`], [`model`], [`query`] and `stamp` define what is stored.
+//! 1. Data: [`keys`], [`model`], [`query`] and `stamp` define what is stored, and [`format`](mod@format) its version.
 //! 2. State: [`catalog`] indexes the replica and the region's pending changes. [`store`] enforces read levels, and
 //!    commits each [`draft`] as pending changes, or as one transaction at the home.
 //! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`owners`], [`checks`] and [`rtt`].
@@ -14,6 +14,7 @@ mod config;
 pub mod draft;
 pub mod duration;
 pub mod error;
+pub mod format;
 pub mod isolation;
 pub mod keys;
 pub mod lookup;
@@ -107,6 +108,7 @@ pub fn start(
         let exchange = move |neighbour| regional::exchange(Arc::clone(&store), neighbour);
         tasks.spawn_until_stopped("neighbours", neighbours.for_each_concurrent(None, exchange));
     }
+    tasks.spawn_until_stopped("migration", format::migration::run(Arc::clone(&store)));
     tasks.spawn_until_stopped("outages", regional::monitor(Arc::clone(&store)));
     tasks.spawn_until_stopped("changes", regional::write_to_home(Arc::clone(&store)));
     tasks.spawn_until_stopped("regions", rtt::follow(Arc::clone(&store)));

@@ -66,109 +66,126 @@ impl Indexes {
 /// A machine.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct NodeRecord {
     #[serde(rename = "ID")]
     pub id: String,
+    #[serde(rename = "Node")]
     pub node: String,
+    #[serde(rename = "Address")]
     pub address: String,
+    #[serde(rename = "TaggedAddresses")]
     pub tagged_addresses: StringMap,
+    #[serde(rename = "Meta")]
     pub meta: StringMap,
 }
 
 /// What a live gateway stores about itself. Meridian never connects to the address in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct GatewayRecord {
     /// Its HTTP address, shown by `/v1/status/peers`.
     #[serde(rename = "HTTP")]
     pub http: String,
     /// The node of its machine, in lower case.
+    #[serde(rename = "Node")]
     pub node: String,
     /// The lowest Consul index that the gateway reports: the revision of the snapshot that it loaded.
     /// A lower index could miss a deletion, because a snapshot does not record when keys were deleted.
     /// The other gateways raise their indexes to this floor too.
+    #[serde(rename = "IndexFloor")]
     pub index_floor: u64,
     /// Whether it has links to the region's other gateways.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "IsLinked", skip_serializing_if = "is_default")]
     pub is_linked: bool,
 }
 
 /// A node's network coordinate, in seconds.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct Coordinate {
+    #[serde(rename = "Vec")]
     pub vec: Vec<f64>,
+    #[serde(rename = "Error")]
     pub error: f64,
+    #[serde(rename = "Adjustment")]
     pub adjustment: f64,
+    #[serde(rename = "Height")]
     pub height: f64,
 }
 
 /// An instance of a service. A gateway keeps each one decoded and as JSON, so rare fields are boxed and omitted.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename = "NodeService", rename_all = "PascalCase")]
+#[serde(default, rename = "NodeService")]
 pub struct ServiceRecord {
+    #[serde(rename = "Node")]
     pub node: String,
     /// `connect-proxy` and the like; empty for an ordinary service.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Kind", skip_serializing_if = "is_default")]
     pub kind: String,
     #[serde(rename = "ID")]
     pub id: String,
+    #[serde(rename = "Service")]
     pub service: String,
+    #[serde(rename = "Tags")]
     pub tags: Option<Vec<String>>,
     /// Empty if the instance uses its node's address.
+    #[serde(rename = "Address")]
     pub address: String,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "TaggedAddresses", skip_serializing_if = "is_default")]
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
+    #[serde(rename = "Meta")]
     pub meta: StringMap,
+    #[serde(rename = "Port")]
     pub port: i64,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Weights", skip_serializing_if = "is_default")]
     pub weights: Option<Weights>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "EnableTagOverride", skip_serializing_if = "is_default")]
     pub enable_tag_override: bool,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Proxy", skip_serializing_if = "is_default")]
     pub proxy: Option<Box<Value>>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Connect", skip_serializing_if = "is_default")]
     pub connect: Option<Box<Value>>,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "SocketPath", skip_serializing_if = "String::is_empty")]
     pub socket_path: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Ports", skip_serializing_if = "Option::is_none")]
     pub ports: Option<Box<Value>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Locality", skip_serializing_if = "Option::is_none")]
     pub locality: Option<Box<Value>>,
     /// Identifies the content of the service files that this was loaded from, if any.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "FileVersion", skip_serializing_if = "String::is_empty")]
     pub file_version: String,
     /// Set if the instance has registered itself, without an agent.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Announcement", skip_serializing_if = "Option::is_none")]
     pub announcement: Option<Box<Announcement>>,
 }
 
 /// What an instance without an agent says about itself. It needs no record of a check.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct Announcement {
     /// Its exact weight.
+    #[serde(rename = "Weight")]
     pub weight: f64,
     /// Whether it wants no traffic.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "IsDisabled", skip_serializing_if = "is_default")]
     pub is_disabled: bool,
     /// Whether it calls itself unhealthy, or its heartbeats are overdue.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "IsUnhealthy", skip_serializing_if = "is_default")]
     pub is_unhealthy: bool,
     /// The id that it has chosen, if any.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Label", skip_serializing_if = "is_default")]
     pub label: String,
     /// The gateway that has its connection or its last heartbeat. Empty if it stays until it is removed.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Owner", skip_serializing_if = "is_default")]
     pub owner: String,
     /// Set if its connection has ended. Any gateway that has another one for it becomes the owner.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Vacancy", skip_serializing_if = "is_default")]
     pub vacancy: Option<Vacancy>,
     /// Set if it lives by heartbeats, and not by a connection.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Timeouts", skip_serializing_if = "is_default")]
     pub timeouts: Option<Timeouts>,
 }
 
@@ -176,47 +193,58 @@ pub struct Announcement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Vacancy {
     /// Its owner has none, as after a restart, and will remove it soon.
+    #[serde(rename = "Open")]
     Open,
     /// A later owner has given it back. Without a connection, this owner removes it at once.
+    #[serde(rename = "Returned")]
     Returned,
 }
 
 /// Milliseconds after an instance's last heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct Timeouts {
     /// It becomes unhealthy.
+    #[serde(rename = "UnhealthyMs")]
     pub unhealthy_ms: u32,
     /// It is removed.
+    #[serde(rename = "RemovalMs")]
     pub removal_ms: u32,
 }
 
 /// What an operator has set in place of an [`Announcement`]'s values.
 #[expect(missing_docs, reason = "the fields are those that it replaces")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct Overrides {
+    #[serde(rename = "Weight")]
     pub weight: Option<f64>,
+    #[serde(rename = "IsDisabled")]
     pub is_disabled: Option<bool>,
     /// It is added to the instance's own.
+    #[serde(rename = "Meta")]
     pub meta: StringMap,
 }
 
 /// A tagged address of a service instance.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct ServiceAddress {
+    #[serde(rename = "Address")]
     pub address: String,
+    #[serde(rename = "Port")]
     pub port: i64,
 }
 
 /// The SRV weight of an instance, by its status.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct Weights {
+    #[serde(rename = "Passing")]
     pub passing: i64,
+    #[serde(rename = "Warning")]
     pub warning: i64,
 }
 
@@ -391,68 +419,78 @@ impl<'de> Deserialize<'de> for Status {
 
 /// The API through which a check was registered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Origin {
     /// A gateway runs the check.
+    #[serde(rename = "agent")]
     Agent,
     /// The client updates the status itself.
     #[default]
+    #[serde(rename = "catalog")]
     Catalog,
 }
 
 /// A health check and its last result.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename = "HealthCheck", rename_all = "PascalCase")]
+#[serde(default, rename = "HealthCheck")]
 pub struct CheckRecord {
+    #[serde(rename = "Node")]
     pub node: String,
     #[serde(rename = "CheckID")]
     pub check_id: String,
+    #[serde(rename = "Name")]
     pub name: String,
+    #[serde(rename = "Status")]
     pub status: Status,
+    #[serde(rename = "Notes")]
     pub notes: String,
+    #[serde(rename = "Output")]
     pub output: String,
     /// Empty for a node check.
     #[serde(rename = "ServiceID")]
     pub service_id: String,
+    #[serde(rename = "ServiceName")]
     pub service_name: String,
+    #[serde(rename = "ServiceTags")]
     pub service_tags: Option<Vec<String>>,
     /// See [`CheckDefinition::kind`].
     #[serde(rename = "Type")]
     pub kind: String,
+    #[serde(rename = "Definition")]
     pub definition: CheckDefinition,
+    #[serde(rename = "Origin")]
     pub origin: Origin,
     /// See [`ServiceRecord::file_version`].
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "FileVersion", skip_serializing_if = "String::is_empty")]
     pub file_version: String,
     /// The gateway that runs the check, or expires its TTL.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Runner", skip_serializing_if = "is_default")]
     pub runner: String,
     /// The client machine that `localhost` in the definition refers to; none for a gateway's machine.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Machine", skip_serializing_if = "is_default")]
     pub machine: Option<std::net::IpAddr>,
     /// In the `serfHealth` check of a gateway's machine, the address that the gateway is configured with.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "GatewayAddress", skip_serializing_if = "is_default")]
     pub gateway_address: String,
     /// Changes the check's service. As a record of its own, it survives that service's next registration.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Overrides", skip_serializing_if = "is_default")]
     pub overrides: Option<Box<Overrides>>,
 }
 
 /// How a check is run. Durations are nanoseconds.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub struct CheckDefinition {
     #[serde(rename = "HTTP", skip_serializing_if = "is_default")]
     pub http: String,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Header", skip_serializing_if = "is_default")]
     pub header: BTreeMap<String, Vec<String>>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Method", skip_serializing_if = "is_default")]
     pub method: String,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Body", skip_serializing_if = "is_default")]
     pub body: String,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "DisableRedirects", skip_serializing_if = "is_default")]
     pub disable_redirects: bool,
     #[serde(rename = "TLSServerName", skip_serializing_if = "is_default")]
     pub tls_server_name: String,
@@ -472,13 +510,21 @@ pub struct CheckDefinition {
     pub h2ping: String,
     #[serde(rename = "H2PingUseTLS", skip_serializing_if = "is_default")]
     pub h2ping_use_tls: Option<bool>,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "AliasNode", skip_serializing_if = "is_default")]
     pub alias_node: String,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "AliasService", skip_serializing_if = "is_default")]
     pub alias_service: String,
-    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
+    #[serde(
+        rename = "Interval",
+        with = "duration::nanos",
+        skip_serializing_if = "is_default"
+    )]
     pub interval: i64,
-    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
+    #[serde(
+        rename = "Timeout",
+        with = "duration::nanos",
+        skip_serializing_if = "is_default"
+    )]
     pub timeout: i64,
     #[serde(
         rename = "TTL",
@@ -486,15 +532,19 @@ pub struct CheckDefinition {
         skip_serializing_if = "is_default"
     )]
     pub ttl: i64,
-    #[serde(with = "duration::nanos", skip_serializing_if = "is_default")]
+    #[serde(
+        rename = "DeregisterCriticalServiceAfter",
+        with = "duration::nanos",
+        skip_serializing_if = "is_default"
+    )]
     pub deregister_critical_service_after: i64,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "SuccessBeforePassing", skip_serializing_if = "is_default")]
     pub success_before_passing: u32,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "FailuresBeforeWarning", skip_serializing_if = "is_default")]
     pub failures_before_warning: u32,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "FailuresBeforeCritical", skip_serializing_if = "is_default")]
     pub failures_before_critical: u32,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "OutputMaxSize", skip_serializing_if = "is_default")]
     pub output_max_size: u32,
 }
 

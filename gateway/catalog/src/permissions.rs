@@ -50,11 +50,27 @@ pub struct Rule {
 #[serde(default)]
 pub struct NamespaceLogin {
     /// Identifies it in commands and in the audit log.
+    #[serde(rename = "name")]
     pub name: String,
     /// The namespaces that it may read.
+    #[serde(rename = "read")]
     pub read: Vec<String>,
     /// The namespaces that it may read and write.
+    #[serde(rename = "write")]
     pub write: Vec<String>,
+}
+
+/// What an operator sees of a token that works only once it is confirmed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnconfirmedToken {
+    /// Its set, a dot, and its accessor id.
+    pub name: String,
+    /// What its author wrote about it.
+    pub description: String,
+    /// When it was created, in the form of RFC 3339.
+    pub created: String,
+    /// Its roles, policies and identities.
+    pub rights: Vec<String>,
 }
 
 /// The rights of one token at one moment.

@@ -11,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_engine::Reader;
 use meridian_keyspace::LeaseId;
 use metrics::gauge;
 use serde::{Deserialize, Serialize};
@@ -85,7 +84,7 @@ pub(crate) async fn exchange(store: Arc<Store>, neighbour: Neighbour) {
         outgoing,
         mut incoming,
     } = neighbour;
-    while !store.engine.is_readable_by(Reader::Node) && !outgoing.is_closed() {
+    while !store.is_readable() && !outgoing.is_closed() {
         sleep(POLL_INTERVAL).await;
     }
     let channel = fastrand::u64(..);
@@ -196,7 +195,7 @@ pub(crate) async fn monitor(store: Arc<Store>) {
     loop {
         sleep(HEARTBEAT_PAUSE).await;
         let _ = timeout(POLL_INTERVAL, store.heartbeat_wanted.notified()).await;
-        if store.engine.is_readable_by(Reader::Node) {
+        if store.is_readable() {
             loaded_at.get_or_insert_with(Instant::now);
         }
         if loaded_at.is_some_and(|at| at.elapsed() >= FIRST_EXCHANGE_TIMEOUT) {

@@ -177,14 +177,17 @@ impl Regions {
 
 /// A region's RTT report, stored under `region/REGION`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub(crate) struct RttReport {
     /// The reporting gateway.
+    #[serde(rename = "Gateway")]
     pub gateway: String,
     /// The `host:port` that other regions connect to in order to measure the RTT, or empty.
+    #[serde(rename = "Link")]
     pub(crate) link: String,
     /// The other regions, nearest first. Readers use this order instead of sorting by `rtt_ms`, because the
     /// reporter applies hysteresis to it.
+    #[serde(rename = "Order")]
     pub order: Vec<String>,
     #[serde(rename = "RTTms")]
     pub(crate) rtt_ms: BTreeMap<String, f64>,

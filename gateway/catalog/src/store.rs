@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use meridian_advice::Advice;
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View, quota::Reservation};
 use meridian_home::{Durability, Outcome, cluster::WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
@@ -143,6 +144,8 @@ pub struct Store {
     last_timeout: Mutex<Option<Instant>>,
     /// Held while a regional write reads and changes the catalog.
     planning: Mutex<()>,
+    /// Why the keys of an older format cannot be moved.
+    pub(crate) migration_problem: Mutex<Option<String>>,
 }
 
 impl Store {
@@ -176,10 +179,41 @@ impl Store {
             last_cut_off: Mutex::default(),
             last_timeout: Mutex::default(),
             planning: Mutex::default(),
+            migration_problem: Mutex::default(),
         })
     }
+
+    /// Returns what an operator must know about the format of the stored keys.
+    pub fn format_problem(&self) -> Option<String> {
+        let suspended = || {
+            let count = keys::count(&*self.engine.replica()?, keys::UNCONFIRMED.as_bytes());
+            (count > 0).then(|| {
+                format!(
+                    "{count} ACL tokens do not work until you confirm them, because two releases have kept separate \
+                     ACLs. List them with `{}`",
+                    Advice::LoginsReview
+                )
+            })
+        };
+        let migration = self.migration_problem.lock().clone();
+        let format = || Some(self.catalog.check_format().err()?.to_string());
+        migration.or_else(format).or_else(suspended)
+    }
+
+    /// Whether the catalog may be read now.
+    pub fn is_readable(&self) -> bool {
+        self.engine.is_readable_by(Reader::Node) && self.catalog.check_format().is_ok()
+    }
+
     /// Waits until the replica satisfies a read level. An incomplete replica is an error, never an empty result.
     pub async fn admit(&self, level: Level) -> Result<View> {
+        let view = self.admit_replica(level).await?;
+        self.catalog.check_format()?;
+        Ok(view)
+    }
+
+    /// Like [`Self::admit`], whichever format the keys have.
+    pub(crate) async fn admit_replica(&self, level: Level) -> Result<View> {
         if let Some(view) = self
             .engine
             .admit_now_for(Reader::Node, &level, Revision::ZERO)
@@ -566,7 +600,7 @@ impl Store {
             while !self.has_clients.initialized() && !self.catalog.read(CatalogIndex::is_used) {
                 let _ = tokio::time::timeout(IDLE_POLL_INTERVAL, self.has_clients.wait()).await;
             }
-            while !self.engine.is_readable_by(Reader::Node) {
+            while !self.is_readable() {
                 tokio::time::sleep(IDLE_POLL_INTERVAL / 5).await;
             }
             work.await;
@@ -576,7 +610,7 @@ impl Store {
 
     /// Delays the first catalog read until this gateway's node is registered, so that the region is never empty.
     pub async fn wait_until_registered(&self) {
-        if !self.registration_attempted.initialized() && self.engine.is_readable_by(Reader::Node) {
+        if !self.registration_attempted.initialized() && self.is_readable() {
             let _ =
                 tokio::time::timeout(CATCH_UP_TIMEOUT, self.registration_attempted.wait()).await;
             let _ = self.registration_attempted.set(());

@@ -55,11 +55,13 @@ impl std::fmt::Debug for AclConfig {
 
 /// The settings that all gateways share through the home.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub(crate) struct AclSettings {
     /// The default policy.
+    #[serde(rename = "AllowsByDefault")]
     pub(crate) allows_by_default: bool,
     /// Whether listing keys needs [`Access::List`].
+    #[serde(rename = "ChecksKeyLists")]
     pub(crate) checks_key_lists: bool,
 }
 
@@ -138,33 +140,43 @@ impl Kind {
 
 /// A token, policy or role.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub(crate) struct AclRecord {
     /// Its id in lower case; of a token, the accessor id.
     #[serde(rename = "ID")]
     pub(crate) id: String,
     /// Its unique name; of a token, **the secret**.
+    #[serde(rename = "Name")]
     pub(crate) name: String,
     /// A text for people.
+    #[serde(rename = "Description")]
     pub(crate) description: String,
     /// A policy's rules as the client wrote them.
+    #[serde(rename = "Text")]
     pub(crate) text: String,
     /// The identities and templated policies, as the API shows them.
+    #[serde(rename = "Identities")]
     pub(crate) identities: Map<String, Value>,
     /// The parsed `text` or `identities`.
+    #[serde(rename = "Rules")]
     pub(crate) rules: Vec<Rules>,
     /// The ids of the linked policies. Those that no longer exist are ignored.
+    #[serde(rename = "Policies")]
     pub(crate) policies: Vec<String>,
     /// Likewise for roles.
+    #[serde(rename = "Roles")]
     pub(crate) roles: Vec<String>,
     /// The datacenter of a local token.
+    #[serde(rename = "LocalTo")]
     pub(crate) local_to: Option<String>,
     /// When a token was created, in nanoseconds of Unix time.
+    #[serde(rename = "Created")]
     pub(crate) created: u64,
     /// When it expires.
+    #[serde(rename = "Expires")]
     pub(crate) expires: Option<u64>,
     /// The login that a token stands for. Its `rules` are then those of the login's namespaces.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Login", skip_serializing_if = "Option::is_none")]
     pub(crate) login: Option<Box<NamespaceLogin>>,
 }
 

@@ -54,7 +54,7 @@ pub(crate) use {api_error, ensure};
 impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match &error {
-            Error::ReplicaLoading | Error::RegionLoading | Error::Compacted => {
+            Error::ReplicaLoading | Error::RegionLoading | Error::Format(_) | Error::Compacted => {
                 api_error!(SERVICE_UNAVAILABLE, "meridian: {error}")
             }
             Error::Unconfirmed(_) | Error::NoMajority { .. } => {

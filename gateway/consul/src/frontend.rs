@@ -97,7 +97,9 @@ impl Frontend for FrontendHandle {
              Set gateway.consul.tokens, after which an installation uses its own user. Or set gateway.consul.user and password_file",
         );
         FrontendStatus {
-            problem: without_login.or(exposed).or(unrecorded).map(str::to_owned),
+            problem: (without_login.map(str::to_owned))
+                .or_else(|| self.store.format_problem())
+                .or_else(|| exposed.or(unrecorded).map(str::to_owned)),
             ..FrontendStatus::new(
                 &self.server,
                 dns.into_iter().chain([("http", self.http)]),

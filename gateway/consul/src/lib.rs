@@ -29,6 +29,7 @@ mod sessions;
 mod settings;
 mod space;
 mod topics;
+pub mod unconfirmed;
 
 #[cfg(test)]
 use meridian_catalog::testing;

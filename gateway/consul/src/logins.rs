@@ -27,7 +27,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// An operator at the admin port. ACLs do not apply to operators.
-struct Operator;
+pub(crate) struct Operator;
 
 impl Caller for Operator {
     type Error = anyhow::Error;

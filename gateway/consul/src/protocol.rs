@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use meridian_catalog::{CatalogConfig, CatalogSetup, CheckRules};
 use meridian_conf::{Conf, DefaultPolicy, ProtocolTable, Secret};
-use meridian_engine::{Engine, Reader, quota::Content};
+use meridian_engine::{Engine, quota::Content};
 use meridian_frontend::{
     CatalogUse, Opened, Protocol, Shared,
     command::Command,
@@ -99,8 +99,7 @@ impl Protocol for Consul {
 
     /// Reads are local only if the ACLs are covered too, so that a revocation applies at once.
     fn local_reads_need(&self, prefix: &str) -> Option<String> {
-        prefix
-            .starts_with(OWN_PREFIX)
+        (prefix.starts_with(OWN_PREFIX) || prefix.starts_with(PREFIX))
             .then(|| ACL_PREFIX.to_owned())
     }
 
@@ -193,12 +192,8 @@ fn open(conf: &Conf, consul: &ConsulSettings) -> Result<Opened> {
     let start = move |shared: &Shared<'_>| {
         let catalog = shared.catalog.context("the catalog has not started")?;
         let store = &catalog.store;
-        let engine = Arc::downgrade(shared.engine);
-        let is_ready = move || {
-            engine
-                .upgrade()
-                .is_some_and(|engine| engine.is_readable_by(Reader::Node))
-        };
+        let weak = Arc::downgrade(store);
+        let is_ready = move || weak.upgrade().is_some_and(|store| store.is_readable());
         let zone = Zone::new(zone, store.catalog.clone(), store.regions.clone(), is_ready);
         let zone = zone.map_err(|error| anyhow!("gateway.consul.domain: {error}"))?;
         dns::serve(dns, dns_tls, zone, resolvers, shared.limiter, shared.tasks)

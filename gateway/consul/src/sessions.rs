@@ -350,6 +350,10 @@ async fn reap_once(
     member_since: &mut Instant,
 ) {
     let previous = std::mem::take(due_since);
+    // After a restore of an older format, the nodes of all sessions seem to be gone.
+    if store.catalog.check_format().is_err() {
+        return;
+    }
     let gateways = store.gateways();
     let mut ends = Vec::new();
     let connected_for = store.connected_for();

@@ -136,6 +136,8 @@ impl Client {
     pub(crate) fn grant(&self, token: &str) -> Result<Grant> {
         let decoded = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
         let secret = (!token.is_empty()).then(|| str::from_utf8(&decoded).unwrap_or_default());
+        let format = self.store().catalog.check_format();
+        format.map_err(CatalogError::Format)?;
         let found = self
             .store()
             .catalog

@@ -49,19 +49,19 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a publisher sets besides the content.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[serde(default)]
 pub(crate) struct Attributes {
     #[serde(rename = "type")]
     pub(crate) kind: String,
     /// Clients that encrypt the content keep their key here.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "encryptedDataKey", skip_serializing_if = "is_default")]
     pub(crate) encrypted_data_key: String,
     /// The addresses of the clients that get a beta, with commas.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "betaIps", skip_serializing_if = "is_default")]
     pub(crate) beta_ips: String,
     /// By the first names of [`DESCRIPTIONS`]. In a publication, an empty text deletes the stored one, and an absent
     /// text keeps it.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(rename = "descriptions", skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) descriptions: BTreeMap<String, String>,
 }
 
@@ -81,9 +81,12 @@ pub(crate) fn known_type(text: &str) -> &'static str {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Header {
+    #[serde(rename = "md5")]
     pub(crate) md5: String,
     /// Milliseconds since 1970.
+    #[serde(rename = "modified")]
     pub(crate) modified: i64,
+    #[serde(rename = "attributes")]
     pub(crate) attributes: Attributes,
 }
 

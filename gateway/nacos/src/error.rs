@@ -108,9 +108,9 @@ impl From<CatalogError> for Error {
             other => matches!(other, CatalogError::TooLarge(_)),
         };
         let mut converted = match &error {
-            CatalogError::ReplicaLoading | CatalogError::RegionLoading => {
-                Kind::Loading.because(error)
-            }
+            CatalogError::ReplicaLoading
+            | CatalogError::RegionLoading
+            | CatalogError::Format(_) => Kind::Loading.because(error),
             CatalogError::Call(call) if call.is_over_limit() => Kind::Throttled.because(error),
             CatalogError::TooManyPending => Kind::Throttled.because(error),
             CatalogError::TooLarge(_) => Kind::Invalid.because(format!(

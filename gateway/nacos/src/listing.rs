@@ -40,10 +40,12 @@ const GATEWAYS: &str = "consul";
 
 /// What an operator has stored for a service.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[serde(default)]
 pub(crate) struct ServiceSettings {
     /// If no more than this share of the instances is healthy, all count as healthy.
+    #[serde(rename = "protectThreshold")]
     pub(crate) protect_threshold: f64,
+    #[serde(rename = "metadata")]
     pub(crate) metadata: StringMap,
 }
 

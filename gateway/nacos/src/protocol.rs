@@ -224,8 +224,10 @@ impl Frontend for Running {
             .catalog
             .read(|index| index.is_loaded() && matches!(index.token(None), Token::Known(_)));
         let is_exposed = has_acls && store.engine.is_readable_by(Reader::Anonymous);
+        let format = store.format_problem();
         let problems = [
             (store.engine.lacks_login(), NO_ETCD_USER),
+            (format.is_some(), format.as_deref().unwrap_or_default()),
             (self.gateway.catalog.owners.isolation.is_active(), ISOLATED),
             (has_no_tokens && !self.gateway.is_open(), NO_LOGINS),
             (is_exposed, TOKENS_EXPOSED),

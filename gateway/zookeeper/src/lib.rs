@@ -12,6 +12,7 @@ pub mod client;
 mod command;
 mod connection;
 mod connection_handle;
+mod format;
 mod frontend;
 mod handshake;
 pub mod history;

@@ -57,6 +57,7 @@ impl meridian_frontend::Frontend for FrontendHandle {
             ("backlog_bytes", journal.backlog_bytes as u64),
             ("read_only", writer.is_read_only().into()),
         ];
+        let format = crate::format::problem(&writer.state.prefix, &journal.store.replica);
         drop(journal);
         let problem = if writer.engine.lacks_login() {
             Some(
@@ -64,6 +65,10 @@ impl meridian_frontend::Frontend for FrontendHandle {
                  Set gateway.zookeeper.user and password_file. An installation has its own user once no protocol is open without a login"
                     .to_owned(),
             )
+        } else if let Some(format) = format {
+            Some(format!(
+                "ZooKeeper clients cannot connect, because {format}"
+            ))
         } else {
             let error = writer.recent_error();
             error.map(|error| format!("ZooKeeper writes fail at the home: {error}"))

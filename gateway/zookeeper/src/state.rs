@@ -6,7 +6,7 @@
 use std::{
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -20,6 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::{
     command::Command,
     connection_handle::Phase,
+    format,
     journal::{CommandResult, Journal},
     jute::decode,
     metrics::{EXPIRED, UNEXPECTED_WRITES, WATCH_EVENTS, record_reply},
@@ -44,6 +45,8 @@ pub(crate) struct State {
     pub(crate) watches: Mutex<Watches>,
     /// Set when the frontend starts.
     pub(crate) quotas: OnceLock<Weak<Quotas>>,
+    /// Whether the keys have a [`format`] that this release cannot use.
+    pub(crate) has_unknown_format: AtomicBool,
     started: Instant,
     heartbeat_key: Bytes,
     /// When this gateway sent the last heartbeat that has reached its replica, in milliseconds of uptime.
@@ -64,6 +67,7 @@ impl State {
             sessions: Mutex::default(),
             watches: Mutex::default(),
             quotas: OnceLock::new(),
+            has_unknown_format: AtomicBool::new(false),
             started: Instant::now(),
             heartbeat_ms: AtomicI64::new(0),
         })
@@ -79,6 +83,18 @@ impl State {
             self.uptime_ms()
                 .abs_diff(self.heartbeat_ms.load(Ordering::Relaxed)),
         )
+    }
+
+    /// Disconnects all clients if the keys have a format that this release cannot use.
+    fn check_format(&self, replica: &SharedKeyspace) {
+        let problem = format::problem(&self.prefix, replica);
+        self.has_unknown_format
+            .store(problem.is_some(), Ordering::SeqCst);
+        if problem.is_some() {
+            for connection in self.sessions.lock().connections.values() {
+                connection.close(Phase::Aborted);
+            }
+        }
     }
 
     /// Sends a command's reply if its client is connected here. Disconnects the sessions that the command
@@ -176,6 +192,7 @@ impl DerivedState for State {
             self.watches.lock().clear_history();
         }
         journal.replace(loaded);
+        self.check_format(replica);
     }
 
     fn apply(&self, change: &Arc<Change>) {
@@ -209,6 +226,10 @@ impl DerivedState for State {
         {
             self.heartbeat_ms
                 .fetch_max(sent_ms.min(self.uptime_ms()), Ordering::Relaxed);
+        }
+        // No gateway of this release writes the version, so the journal never expects it.
+        if !expected {
+            self.check_format(&journal.store.replica);
         }
         drop(journal);
         counter!(WATCH_EVENTS).increment(triggered as u64);

@@ -130,6 +130,7 @@ impl Writer {
     /// Returns whether the replica may be served.
     pub(crate) fn is_ready(&self) -> bool {
         self.engine.is_readable_by(Reader::Node)
+            && !self.state.has_unknown_format.load(Ordering::SeqCst)
     }
 
     /// Returns whether the gateway has lost contact with the home, and no automatic failover can restore it.
@@ -462,6 +463,9 @@ impl Writer {
     }
 
     pub(crate) async fn commit(&self, guards: &[Guard], writes: Writes) -> Result<(), WriteError> {
+        if self.state.has_unknown_format.load(Ordering::SeqCst) {
+            return Err(WriteError::Retryable);
+        }
         let operation = |(key, value): (String, _)| match (self.etcd_key(&key), value) {
             (key, Some(value)) => WriteOp::Put {
                 key,

@@ -157,6 +157,7 @@ fn every_advised_command_is_accepted() {
         LeaveAll,
         LoginsDelete(name),
         LoginsList,
+        LoginsReview,
         LostWrites,
         LostWritesAcknowledge,
         LostWritesExport,

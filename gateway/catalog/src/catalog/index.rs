@@ -18,6 +18,7 @@ use super::{
     region::{RegionIndex, insert_or_remove},
 };
 use crate::{
+    format::StoredFormat,
     keys::{self, Lowercase},
     metrics,
     model::{CheckRecord, GatewayRecord, Indexes, NodeRecord, ServiceRecord, Stored},
@@ -72,6 +73,7 @@ pub struct CatalogIndex {
     pub regions: BTreeMap<Lowercase, RegionIndex>,
     empty_region: RegionIndex,
     pub(crate) pending: Pending,
+    pub(crate) format: StoredFormat,
     keyspace: Weak<SharedKeyspace>,
     untranslated_region: Option<String>,
     extension: Option<Box<dyn Extension>>,
@@ -128,9 +130,9 @@ impl CatalogIndex {
         self.changed_topics.push(topic);
     }
 
-    /// Whether it has been built from a replica.
+    /// Whether it has been built from a replica whose keys have the current format. Until then it may lack the ACLs.
     pub fn is_loaded(&self) -> bool {
-        self.snapshot_revision > 0
+        self.snapshot_revision > 0 && self.format.check().is_ok()
     }
 
     /// Returns how many changes of this gateway's region the log does not have yet.
@@ -276,7 +278,9 @@ impl CatalogIndex {
         let key = record.key();
         let revision = Indexes::of(record).modify;
         self.revision = self.revision.max(revision);
-        if !keys::is_own(key) {
+        if self.format.apply(record) {
+            self.notify(Topic::Format);
+        } else if !keys::is_own(key) {
             if let Some(mut extension) = self.extension.take() {
                 let record = self.within_limit(record, extension.record_bytes_max(key));
                 extension.apply(&record, self);

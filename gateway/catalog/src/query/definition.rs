@@ -34,84 +34,102 @@ const MATCH_GROUP_MAX: usize = 1000;
 /// A prepared query as a client defines it.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct Definition {
     #[serde(rename = "ID")]
     pub id: String,
     /// The name, or the name prefix of a template.
+    #[serde(rename = "Name")]
     pub name: String,
     /// If set, the query is deleted when this session ends.
+    #[serde(rename = "Session")]
     pub session: String,
+    #[serde(rename = "Token")]
     pub token: String,
+    #[serde(rename = "Template")]
     pub template: TemplateOptions,
+    #[serde(rename = "Service")]
     pub service: ServiceQuery,
     #[serde(rename = "DNS")]
     pub dns: DnsOptions,
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Meridian", skip_serializing_if = "is_default")]
     pub meridian: Extensions,
     /// Whether its author could not write the services that have its name. In Consul a query changes no service, so such
     /// a query must not answer for one in another protocol. The gateway sets this, and Consul's API does not show it.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "IsConsulOnly", skip_serializing_if = "is_default")]
     pub is_consul_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct TemplateOptions {
     /// Empty, or `name_prefix_match`.
     #[serde(rename = "Type")]
     pub kind: String,
     /// Applied to the requested name, including its prefix. `${match(N)}` expands to capture group N.
+    #[serde(rename = "Regexp")]
     pub regexp: String,
+    #[serde(rename = "RemoveEmptyTags")]
     pub remove_empty_tags: bool,
 }
 
 /// Which instances a query returns.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct ServiceQuery {
+    #[serde(rename = "Service")]
     pub service: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "SamenessGroup", skip_serializing_if = "String::is_empty")]
     pub sameness_group: String,
+    #[serde(rename = "Failover")]
     pub failover: Failover,
+    #[serde(rename = "OnlyPassing")]
     pub only_passing: bool,
     #[serde(rename = "IgnoreCheckIDs")]
     pub ignore_check_ids: Option<Vec<String>>,
     /// A node, `_agent` or `_ip`.
+    #[serde(rename = "Near")]
     pub near: String,
     /// Required tags, and excluded ones with the prefix `!`.
+    #[serde(rename = "Tags")]
     pub tags: Option<Vec<String>>,
+    #[serde(rename = "NodeMeta")]
     pub node_meta: Option<BTreeMap<String, String>>,
+    #[serde(rename = "ServiceMeta")]
     pub service_meta: Option<BTreeMap<String, String>>,
+    #[serde(rename = "Connect")]
     pub connect: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "Peer", skip_serializing_if = "String::is_empty")]
     pub peer: String,
 }
 
 /// The regions to try if the first has no instance.
 #[expect(missing_docs, reason = "the other names are those of Consul's API")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct Failover {
     /// How many of the nearest regions to try.
+    #[serde(rename = "NearestN")]
     pub nearest_n: i64,
     /// Regions to try after those.
+    #[serde(rename = "Datacenters")]
     pub datacenters: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Targets", skip_serializing_if = "Option::is_none")]
     pub targets: Option<Vec<Target>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct Target {
     /// Cluster peering is not supported, so a target with a peer is skipped.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "Peer", skip_serializing_if = "String::is_empty")]
     pub peer: String,
+    #[serde(rename = "Datacenter")]
     pub datacenter: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "Partition", skip_serializing_if = "String::is_empty")]
     pub partition: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "Namespace", skip_serializing_if = "String::is_empty")]
     pub namespace: String,
 }
 
@@ -123,16 +141,19 @@ pub struct DnsOptions {
 
 /// Options that Consul does not have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 pub struct Extensions {
     /// Allows blocking queries on `/execute`.
+    #[serde(rename = "Watch")]
     pub watch: bool,
     /// Returns the instances of all candidate regions, not only of the first region that has any.
+    #[serde(rename = "Merge")]
     pub merge: bool,
     /// Returns instances of the failover regions only.
+    #[serde(rename = "SkipLocal")]
     pub skip_local: bool,
     /// Makes the query available in all datacenters.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(rename = "Global", skip_serializing_if = "is_default")]
     pub global: bool,
 }
 

@@ -7,16 +7,24 @@ use serde::{Deserialize, Serialize};
 
 /// What a rule applies to. `Acl` and `Operator` have only the empty name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub(crate) enum Resource {
+    #[serde(rename = "acl")]
     Acl,
+    #[serde(rename = "operator")]
     Operator,
+    #[serde(rename = "agent")]
     Agent,
+    #[serde(rename = "event")]
     Event,
+    #[serde(rename = "key")]
     Key,
+    #[serde(rename = "node")]
     Node,
+    #[serde(rename = "query")]
     Query,
+    #[serde(rename = "service")]
     Service,
+    #[serde(rename = "session")]
     Session,
 }
 
@@ -49,11 +57,14 @@ impl From<permissions::Resource> for Resource {
 
 /// What a rule grants. Of two rules for the same name, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub(crate) enum Access {
+    #[serde(rename = "read")]
     Read,
+    #[serde(rename = "list")]
     List,
+    #[serde(rename = "write")]
     Write,
+    #[serde(rename = "deny")]
     Deny,
 }
 
@@ -76,14 +87,17 @@ type RulesByName = BTreeMap<Resource, BTreeMap<String, Access>>;
 
 /// A parsed policy or identity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default)]
 pub(crate) struct Rules {
     /// Where the rules apply. Empty for everywhere.
+    #[serde(rename = "Datacenters")]
     pub(crate) datacenters: Vec<String>,
+    #[serde(rename = "Exact")]
     exact: RulesByName,
+    #[serde(rename = "Prefixes")]
     prefixes: RulesByName,
     /// The rules whose names have capitals, in lower case, for the resources that ignore case.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Lowered", skip_serializing_if = "Option::is_none")]
     lowered: Option<Box<Rules>>,
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::UNIX_EPOCH;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use meridian_engine::Level;
 use meridian_keyspace::LeaseId;
 use meridian_runtime::limits;
@@ -441,20 +440,9 @@ pub(crate) fn remove(draft: &mut Draft, kind: Kind, id: &str) -> bool {
     draft.delete(&key)
 }
 
-/// Returns the key that reserves a name. It has only a hash, because keys appear in logs and a token's name is its secret.
+/// Returns the key that reserves a name.
 pub(crate) fn name_key(kind: Kind, name: &str) -> Vec<u8> {
-    let hash = digest(
-        &SHA256,
-        format!("{}/{}", kind.as_str(), kind.normalize(name)).as_bytes(),
-    );
-    keys::acl(&[
-        "name",
-        &hash
-            .as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>(),
-    ])
+    keys::acl_name(kind.as_str(), &kind.normalize(name))
 }
 
 /// Returns the distinct ids of the linked records.
