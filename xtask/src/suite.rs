@@ -35,6 +35,14 @@ pub(crate) enum Suite {
         #[command(flatten)]
         binary: Binary,
     },
+    /// Write a sample of a stored format to tests/formats/samples.
+    Sample {
+        /// The format that the binary stores.
+        #[arg(long)]
+        format: u8,
+        #[command(flatten)]
+        binary: Binary,
+    },
     /// Upgrade from an earlier release one machine at a time, and go back from half-way, while clients write. Needs network namespaces.
     Upgrade {
         /// The `meridian` of the earlier release.
@@ -49,6 +57,7 @@ pub(crate) enum Suite {
 const ADOPTION: &str = "--test it setup::guide_adopts";
 const ALERTS: &str = "--test moves monitoring::alerts";
 const KUBERNETES: &str = "--test moves kubernetes::";
+const SAMPLE: &str = "--test formats write_sample";
 const UPGRADES: [&str; 2] = [
     "--test moves upgrade::upgrade_loses_no_write",
     "--test faults sites::upgrade",
@@ -72,6 +81,9 @@ impl Suite {
                 setup::kubernetes(workspace)?;
                 let settings = format!("EVENTS={events} KILLS={kills}");
                 LongTest::build(workspace, KUBERNETES, binary)?.run(&settings)
+            }
+            Self::Sample { format, binary } => {
+                LongTest::build(workspace, SAMPLE, binary)?.run(&format!("FORMAT={format}"))
             }
             Self::Upgrade { previous, binary } => {
                 let current = binary.resolve(workspace)?;
