@@ -168,8 +168,10 @@ impl Engine {
         let read = PendingRead::new(self, reader, floor, deadline);
         Ok(match read.join(probes.with_token(token)).await? {
             Ok(probe) => read.catch_up(probe).await,
-            // All reads of this user share the probe, so its error may concern another token or range. etcd itself
-            // returns the right result for this read.
+            // The read has already waited for a failover. If it were forwarded, it would wait for the same home again.
+            Err(error) if error.is_transient() => return Err(error.into()),
+            // All reads of this user share the probe, so any other error may concern another token or range. etcd
+            // itself returns the right result for this read.
             Err(_) => Admission::Forward,
         })
     }
