@@ -128,6 +128,9 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
         }
         Command::Apply { file, options } => change(read_file(&file, &options.target), &options),
         Command::Check { file } => with_config(&file, async |spec, _| {
+            if let Some(dir) = meridian_conf::installation_of(&file) {
+                Directory::new(&dir)?.check_stored()?;
+            }
             let text = &spec.conf.effective;
             report(text.trim_end(), text.parse::<Table>()?);
             Ok(Exit::Success)

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_advice::Advice;
 use meridian_conf::{
@@ -39,7 +39,7 @@ pub(super) const SETTINGS: &str = "settings.json";
 pub(super) const APPLIED: &str = "settings-applied.json";
 
 /// What to do if one of those two files is damaged.
-const REPAIR: &str = "Move it away. The node then fetches the settings from another hub; without one, apply them again";
+const REPAIR: &str = "Move only this file away. The node then takes its settings from another hub, or from its other file";
 
 /// Precedes each former key in the archive's key file.
 const FORMER_KEY: &str = "\nformer ";
@@ -88,6 +88,9 @@ impl Directory {
         if !me.state.has_started || !self.has(SETTINGS) || is_refused {
             self.fetch_settings().await?;
         }
+        if !self.has(SETTINGS) {
+            self.recover_settings(&me)?;
+        }
         let settings = self.settings_with_secrets(&me)?;
         self.store_settings(&settings)?;
         let mut wanted = settings.values_for(&me);
@@ -108,6 +111,32 @@ impl Directory {
         self.store_applied(&applied)?;
         // Store the unchanged record again, to rewrite the files that are derived from it.
         self.store(&self.stored_record()?)
+    }
+
+    /// Replaces a lost copy of the settings, which no hub has provided. A start without it would turn all settings off,
+    /// the access control too, and then overwrite the applied values.
+    fn recover_settings(&self, me: &Machine) -> Result<()> {
+        let Some(applied) = self.stored_applied()? else {
+            return Ok(());
+        };
+        let record = self.stored_record()?;
+        let file = self.path(SETTINGS);
+        ensure!(
+            record.hubs().iter().all(|hub| hub.key == me.key),
+            "{} is missing, and no hub has provided the settings. Start a machine of a site that has this file, and then this node",
+            file.display()
+        );
+        tracing::warn!(
+            file = %file.display(),
+            "settings rebuilt from those in use on this machine. Set those of other regions again"
+        );
+        self.store_settings(&SharedSettings::of_applied(&applied.values, &record, me))
+    }
+
+    /// Fails if a file is damaged or from a later release, as a start would. Changes nothing.
+    pub fn check_stored(&self) -> Result<()> {
+        self.check_files()?;
+        self.settings().and(self.applied()).map(drop)
     }
 
     /// Handles a start that has failed. Returns whether the next start would have other settings.

@@ -52,6 +52,7 @@ async fn node_does_not_start_with_a_newer_or_damaged_file_and_leaves_it_alone() 
         ] {
             let (_temp, dir) = directory().await?;
             dir.write(file, contents)?;
+            assert!(dir.check_stored().is_err(), "{file}");
             let started = dir.prepare_start(async |_| true).await;
             let expected = format!("{} {problem}", dir.path(file).display());
             if !started.is_err_and(|error| error.to_string().starts_with(&expected)) {
@@ -61,6 +62,25 @@ async fn node_does_not_start_with_a_newer_or_damaged_file_and_leaves_it_alone() 
         }
     }
     assert_eq!(accepted, []);
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_hub_keeps_its_settings_when_their_file_was_moved_away() -> Result<()> {
+    let (_temp, dir) = directory().await?;
+    dir.write(
+        "settings.json",
+        stored("quotas.team.keys=7 quotas.team.prefix=team/"),
+    )?;
+    let mut applied = dir.applied()?;
+    let (_, me) = dir.record()?;
+    applied.values.extend(dir.settings()?.values_for(&me));
+    dir.store_applied(&applied)?;
+    fs::remove_file(dir.path("settings.json"))?;
+    dir.prepare_start(async |_| true).await?;
+    assert!(applied.values.contains_key("quotas.team.keys"));
+    assert_eq!(dir.applied()?.values, applied.values);
+    assert_eq!(dir.settings()?.values_for(&me), applied.values);
     Ok(())
 }
 
