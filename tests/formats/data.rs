@@ -65,12 +65,13 @@ const ZNODES: &[&str] = &[
 ];
 
 /// What may differ between two correct answers: a migration gives records new revisions, which their hashes include,
-/// and the instance is probed.
+/// and the instance is probed. Earlier releases have shown the internal stamp of a coordinate.
 const VOLATILE_FIELDS: &[&str] = &[
     "CreateIndex",
     "ModifyIndex",
     "Hash",
     "LastContact",
+    "Stamp",
     "healthy",
 ];
 

@@ -113,7 +113,14 @@ async fn keys_open_at_a_plain_gateway(format: u8) -> Result<()> {
     let sample = Sample::stored(format);
     let mut plain = PlainGateway::with_keys(&sample.keys()?).await?;
     plain.launch()?;
-    data::check_frontends(&plain.ports, &sample.answers()?).await
+    data::check_frontends(&plain.ports, &sample.answers()?).await?;
+    let coordinates = plain
+        .ports
+        .consul("GET coordinate/nodes", data::ADMIN, "")
+        .await?
+        .json()?;
+    same("the node", &coordinates[0]["Node"], "db-1")?;
+    same("the internal stamp", coordinates[0].get("Stamp"), None)
 }
 
 async fn check_settings(machines: &Machines, name: &str) -> Result<()> {

@@ -11,6 +11,7 @@ use std::{
 use meridian_engine::Engine;
 use meridian_keyspace::{Record, Revision, SharedKeyspace, record::Fields};
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 
 use super::{
     change::{Cause, Topic},
@@ -405,7 +406,11 @@ impl CatalogIndex {
                 Topic::Queries
             }
             (b"coordinate", [region, node]) => {
-                let coordinate = self.decode(record, |_| true);
+                let mut coordinate = self.decode(record, |_: &Value| true);
+                // Clients get the value as it is, and the stamp is not part of Consul's API.
+                if let Some(Value::Object(fields)) = &mut coordinate {
+                    fields.remove("Stamp");
+                }
                 let index = self.region_mut(region);
                 insert_or_remove(&mut index.coordinates, node, coordinate);
                 index.coordinates_index.record_change(cause);

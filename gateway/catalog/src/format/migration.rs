@@ -45,7 +45,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 const ANONYMOUS_TOKEN: &str = "acl/token/00000000-0000-0000-0000-000000000002";
 
-/// What a policy or role of format 1 gets after its name, if a newer one has that name.
+/// What a policy, role or prepared query of format 1 gets after its name, if a newer one has that name.
 const NAME_SUFFIX: &str = "-format-1";
 
 /// One transaction.
@@ -329,11 +329,12 @@ fn move_record(draft: &mut Draft, key: &[u8], are_tokens_trusted: bool) {
             .chain(&removal)
             .map(|record| record.stamp)
             .max();
-        (Some(Stamp::of(&value)) > newest).then_some(value)
+        let is_newest = Some(Stamp::of(&value)) > newest;
+        (is_newest && !has_lost_its_parent(draft, &target, &value)).then_some(value)
     } else if let Some(current) = current {
         (path == b"acl/settings").then(|| stricter_settings(&value, &current.value).into())
     } else {
-        Some(rename_if_taken(draft, path, &value).map_or(value, Into::into))
+        Some(rename_if_taken(draft, &target, &value).map_or(value, Into::into))
     };
     if let Some(value) = value {
         draft.put_verbatim(target, value);
@@ -350,26 +351,54 @@ fn stricter_settings(old: &[u8], current: &[u8]) -> Vec<u8> {
     }))
 }
 
-/// Returns a policy or role under another name, if another one has its name. Tokens link to it by its id.
-fn rename_if_taken(draft: &mut Draft, path: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-    let (kind, id) = str::from_utf8(path)
-        .ok()?
-        .strip_prefix("acl/")?
-        .split_once('/')?;
-    if !matches!(kind, "policy" | "role") {
-        return None;
-    }
+/// Whether the node or the service that a record belongs to was removed after the record was written.
+fn has_lost_its_parent(draft: &mut Draft, key: &[u8], value: &[u8]) -> bool {
+    let names = keys::names(key).unwrap_or_default();
+    let [region, node, ..] = &names[..] else {
+        return false;
+    };
+    let (region, node) = (region.as_str(), node.as_str());
+    let record: Value = serde_json::from_slice(value).unwrap_or_default();
+    let service = record["ServiceID"]
+        .as_str()
+        .map(|id| keys::service(region, node, id));
+    let mut parents = service.into_iter().chain([keys::node(region, node)]);
+    parents.any(|parent| {
+        let removal = draft.get(&keys::removed(&parent));
+        removal.is_some_and(|removal| removal.stamp > Stamp::of(value))
+    })
+}
+
+/// Returns a policy, role or prepared query under another name, if another one has its name. Its id stays, by which
+/// tokens link to it and clients can execute it.
+fn rename_if_taken(draft: &mut Draft, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+    let names = keys::names(key)?;
+    let names: Vec<_> = names.iter().map(keys::Lowercase::as_str).collect();
+    // The key that reserves a name has the id of its owner: for an ACL record in JSON, and for a query as it is.
+    let (id, owner) = match (keys::kind(key), &names[..]) {
+        (b"acl", ["policy" | "role", id]) => (id, to_json(id)),
+        (b"query", [.., id]) => (id, id.as_bytes().to_vec()),
+        _ => return None,
+    };
+    let reservation = |name: &str| match (keys::kind(key), &names[..]) {
+        (b"acl", [kind, _]) => keys::acl_name(kind, &name.to_lowercase()),
+        (_, [region, _]) => keys::query_name(Some(region), name),
+        _ => keys::query_name(None, name),
+    };
     let mut record: Value = serde_json::from_slice(value).ok()?;
-    let name = record["Name"].as_str()?;
-    let owner: String = draft.get_json(&keys::acl_name(kind, &name.to_lowercase()))?;
-    if owner == id {
+    let name = record["Name"].as_str().filter(|name| !name.is_empty())?;
+    let mut is_free = |name: &str| {
+        let reserved = draft.get(&reservation(name));
+        reserved.is_none_or(|reserved| reserved.value == owner)
+    };
+    if is_free(name) {
         return None;
     }
-    let name = [name, NAME_SUFFIX].concat();
-    let reservation = keys::acl_name(kind, &name.to_lowercase());
-    if !draft.exists(&reservation) {
-        draft.put_json(reservation, &id);
+    let mut name = [name, NAME_SUFFIX].concat();
+    if !is_free(&name) {
+        name = format!("{name}-{id}");
     }
+    draft.put_verbatim(reservation(&name), owner.into());
     record["Name"] = name.into();
     Some(to_json(&record))
 }

@@ -239,6 +239,51 @@ fn two_formats_keep_all_records_and_suspend_both_sets_of_tokens() {
     }
 }
 
+#[test]
+fn records_of_a_removed_service_or_node_do_not_return() {
+    let home = both_formats();
+    for (path, service) in [("n/of-s2", "s2"), ("n/of-s3", "s3"), ("gone/own", "")] {
+        let value = format!(r#"{{"Stamp":[5,0],"ServiceID":"{service}"}}"#);
+        let key = format!("{FORMAT_1_PREFIX}check/us/{path}");
+        home.0.write_bytes(&[(key.into(), Some(value.into()))]);
+    }
+    let removal = br#"{"Stamp":[9,0],"Removed":true}"#.to_vec();
+    home.0
+        .write_bytes(&[(keys::removed(&keys::node("us", "gone")), Some(removal))]);
+    home.migrate();
+    let checks = home.keys_under(&format!("{}check/us/", keys::PREFIX));
+    assert_eq!(Vec::from_iter(checks.keys()), ["n/of-s3"]);
+}
+
+#[test]
+fn every_policy_and_query_ends_with_a_name_of_its_own() {
+    let home = both_formats();
+    home.put_policy(keys::PREFIX, "p3", "dev-format-1");
+    for (prefix, id) in [(FORMAT_1_PREFIX, "q1"), (keys::PREFIX, "q2")] {
+        home.0.put(
+            format!("{prefix}query/us/{id}").into(),
+            &json!({"Name": "Near"}),
+        );
+        let reservation = format!("{prefix}query-name/us/near");
+        home.0.write_bytes(&[(reservation.into(), Some(id.into()))]);
+    }
+    home.migrate();
+    let names = |path: &str| {
+        let records = home.keys_under(&[keys::PREFIX, path].concat());
+        Vec::from_iter(records.values().map(|record| record["Name"].clone()))
+    };
+    assert_eq!(
+        names("acl/policy/"),
+        ["dev-format-1-p1", "dev", "dev-format-1"]
+    );
+    assert_eq!(names("query/us/"), ["Near-format-1", "Near"]);
+    let reserved = home
+        .0
+        .draft()
+        .get(&keys::query_name(Some("us"), "near-format-1"));
+    assert_eq!(reserved.unwrap().value, "q1");
+}
+
 /// A killed gateway leaves transactions that are never sent, and a slow one sends them late.
 #[test]
 fn interrupted_and_competing_migrations_serve_nothing_early_and_give_the_same_keys() {
