@@ -5,7 +5,7 @@
 //! | 1 | `meridian/v1/consul/`, beside Consul's own |
 //! | 2 | [`keys::PREFIX`] |
 //!
-//! [`KEY`] holds the version once a migration has begun. Without that key, the keys themselves show the format.
+//! The key `meridian/v1/catalog/format` holds the version once a migration has begun. Without that key, the keys themselves show the format.
 //! A gateway serves only format 2. It would otherwise answer without the stored ACLs, and end every session because
 //! its node seems to be gone.
 
