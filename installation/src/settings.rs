@@ -212,30 +212,6 @@ impl SharedSettings {
         self.0.insert(key.to_owned(), entry);
     }
 
-    /// Returns settings that give `me` these values, apart from the secrets. Any later change wins over them.
-    ///
-    /// A value may have been meant for one region only, so no other region gets it if it can be regional.
-    pub(crate) fn of_applied(values: &Values, record: &Record, me: &Machine) -> Self {
-        let has_other_regions = regions_of(record).len() > 1;
-        let entry = |(key, value): (&String, &Value)| {
-            let is_regional = Setting::find(key).is_ok_and(|known| known.scope == Scope::Region);
-            let name = if has_other_regions && is_regional {
-                format!("{}/{key}", me.region)
-            } else {
-                key.clone()
-            };
-            let entry = Entry {
-                version: 1,
-                nonce: 0,
-                value: Some(value.clone()),
-                exposed_key: None,
-            };
-            (name, entry)
-        };
-        let settings = values.iter().filter(|(key, _)| !is_within(key, SECRETS));
-        Self(settings.map(entry).collect())
-    }
-
     /// Removes what ties a restored installation to the old machines, their archive and their arbiter. Returns a warning
     /// for each setting that the operator has to make again.
     pub(crate) fn detach(&mut self, has_archive: bool) -> Vec<String> {

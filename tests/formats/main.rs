@@ -17,6 +17,7 @@ use meridian_tests::{
     client::{Client, PASSWORD},
     expect::same,
 };
+use rustix::process::Signal;
 
 use crate::{
     data::Ports,
@@ -106,6 +107,35 @@ async fn archive_restores(format: u8) -> Result<()> {
     }
     .await;
     machines.explain(result)
+}
+
+/// Follows the advice of the errors, on a machine that no other hub can help.
+#[tokio::test]
+async fn lost_settings_are_replaced_only_as_a_whole() -> Result<()> {
+    let mut machines = Machines::new()?;
+    machines.init("us", "").await?;
+    machines
+        .run(
+            "us",
+            "config set quotas.team.prefix=team/ quotas.team.keys=7",
+        )
+        .await?;
+    machines.start("us")?;
+    machines.wait_until_ready("us").await?;
+    machines.stop("us", Signal::TERM).await?;
+    fs::remove_file(machines.dir().join("us/settings.json"))?;
+    for command in ["run", "config show", "config set log.level=warn"] {
+        let error = machines.run("us", command).await.err().context(command)?;
+        ensure!(error.to_string().contains("config apply FILE"), "{error}");
+    }
+    let settings = "[quotas.team]\nprefix = 'team/'\nkeys = 8";
+    fs::write(machines.dir().join("all.toml"), settings)?;
+    machines.run("us", "config apply all.toml").await?;
+    machines.start("us")?;
+    machines.wait_until_ready("us").await?;
+    let shown = machines.run("us", "config show").await?;
+    ensure!(shown.contains("quotas.team.keys"), "{shown}");
+    Ok(())
 }
 
 /// The gateway's file says nothing about ACLs, so only the stored keys protect the data.

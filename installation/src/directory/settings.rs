@@ -39,7 +39,7 @@ pub(super) const SETTINGS: &str = "settings.json";
 pub(super) const APPLIED: &str = "settings-applied.json";
 
 /// What to do if one of those two files is damaged.
-const REPAIR: &str = "Move only this file away. The node then takes its settings from another hub, or from its other file";
+const REPAIR: &str = "Move only this file away. The node then takes its settings from another hub, or says how to set them again";
 
 /// Precedes each former key in the archive's key file.
 const FORMER_KEY: &str = "\nformer ";
@@ -88,9 +88,6 @@ impl Directory {
         if !me.state.has_started || !self.has(SETTINGS) || is_refused {
             self.fetch_settings().await?;
         }
-        if !self.has(SETTINGS) {
-            self.recover_settings(&me)?;
-        }
         let settings = self.settings_with_secrets(&me)?;
         self.store_settings(&settings)?;
         let mut wanted = settings.values_for(&me);
@@ -111,26 +108,6 @@ impl Directory {
         self.store_applied(&applied)?;
         // Store the unchanged record again, to rewrite the files that are derived from it.
         self.store(&self.stored_record()?)
-    }
-
-    /// Replaces a lost copy of the settings, which no hub has provided. A start without it would turn all settings off,
-    /// the access control too, and then overwrite the applied values.
-    fn recover_settings(&self, me: &Machine) -> Result<()> {
-        let Some(applied) = self.stored_applied()? else {
-            return Ok(());
-        };
-        let record = self.stored_record()?;
-        let file = self.path(SETTINGS);
-        ensure!(
-            record.hubs().iter().all(|hub| hub.key == me.key),
-            "{} is missing, and no hub has provided the settings. Start a machine of a site that has this file, and then this node",
-            file.display()
-        );
-        tracing::warn!(
-            file = %file.display(),
-            "settings rebuilt from those in use on this machine. Set those of other regions again"
-        );
-        self.store_settings(&SharedSettings::of_applied(&applied.values, &record, me))
     }
 
     /// Fails if a file is damaged or from a later release, as a start would. Changes nothing.
@@ -167,7 +144,7 @@ impl Directory {
         let Some(fetched) = reply.ok().and_then(|reply| reply.settings) else {
             return Ok(());
         };
-        let mut settings = self.settings()?;
+        let mut settings = self.remaining_settings()?;
         // Accept only the secrets that this machine's record already calls for. Otherwise the thief of a hub could plant the secret that
         // will follow its own removal.
         settings.merge(
@@ -177,7 +154,22 @@ impl Directory {
         self.store_settings(&settings)
     }
 
+    /// Fails if the machine has had settings and has lost them. Going on without them would turn off every setting, the
+    /// access control too. The applied values cannot replace them, because they do not show which regions each was for.
     pub(crate) fn settings(&self) -> Result<SharedSettings> {
+        ensure!(
+            self.has(SETTINGS) || !self.has(APPLIED),
+            "{} is missing. Start this node while a machine of a site runs that has the file. If there is none, write all \
+             settings to a file, and run `{} apply FILE` on a stopped machine of a site. {} has those that this machine has used",
+            self.path(SETTINGS).display(),
+            Advice::Config,
+            self.path(APPLIED).display()
+        );
+        self.remaining_settings()
+    }
+
+    /// Like [`Self::settings`], for a caller that is about to replace lost settings.
+    pub(crate) fn remaining_settings(&self) -> Result<SharedSettings> {
         let stored = self.read_stored(SETTINGS, SharedSettings::decode, REPAIR)?;
         Ok(stored.unwrap_or_default())
     }
@@ -192,10 +184,16 @@ impl Directory {
         Ok(())
     }
 
-    /// Like [`Self::settings`], but on a hub also adds the options of `meridian init` and the secrets that a new
-    /// installation still lacks.
     pub(crate) fn settings_with_secrets(&self, me: &Machine) -> Result<SharedSettings> {
-        let mut settings = self.settings()?;
+        self.with_secrets(self.settings()?, me)
+    }
+
+    /// On a hub, adds the options of `meridian init` and the secrets that a new installation still lacks.
+    pub(crate) fn with_secrets(
+        &self,
+        mut settings: SharedSettings,
+        me: &Machine,
+    ) -> Result<SharedSettings> {
         if me.role == Role::Site {
             settings.merge(&self.settings_of_init(&self.stored_record()?), unix_ms());
             settings.create_secrets(&self.applied()?.values, unix_ms())?;

@@ -66,21 +66,14 @@ async fn node_does_not_start_with_a_newer_or_damaged_file_and_leaves_it_alone() 
 }
 
 #[tokio::test]
-async fn only_hub_keeps_its_settings_when_their_file_was_moved_away() -> Result<()> {
+async fn lost_settings_do_not_count_as_none() -> Result<()> {
     let (_temp, dir) = directory().await?;
-    dir.write(
-        "settings.json",
-        stored("quotas.team.keys=7 quotas.team.prefix=team/"),
-    )?;
-    let mut applied = dir.applied()?;
-    let (_, me) = dir.record()?;
-    applied.values.extend(dir.settings()?.values_for(&me));
-    dir.store_applied(&applied)?;
+    let applied = dir.read("settings-applied.json")?;
     fs::remove_file(dir.path("settings.json"))?;
-    dir.prepare_start(async |_| true).await?;
-    assert!(applied.values.contains_key("quotas.team.keys"));
-    assert_eq!(dir.applied()?.values, applied.values);
-    assert_eq!(dir.settings()?.values_for(&me), applied.values);
+    let error = dir.prepare_start(async |_| true).await.unwrap_err();
+    assert!(error.to_string().contains("config apply"), "{error}");
+    assert!(!dir.path("settings.json").exists());
+    assert_eq!(dir.read("settings-applied.json")?, applied);
     Ok(())
 }
 

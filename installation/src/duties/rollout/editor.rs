@@ -94,7 +94,13 @@ impl Editor {
             me.role == Role::Site,
             "no hub responds. Start one, or run the command on a machine with the role site"
         );
-        let old = self.dir.settings_with_secrets(&me)?;
+        let replaces_all = edit.unset.iter().any(String::is_empty);
+        let stored = if replaces_all {
+            self.dir.remaining_settings()?
+        } else {
+            self.dir.settings()?
+        };
+        let old = self.dir.with_secrets(stored, &me)?;
         let mut new = old.clone();
         let changes = new.edit(edit, &record, true, unix_ms())?;
         self.check_change(&old, &new, &me).await?;
