@@ -318,6 +318,11 @@ pub(crate) fn check_stored(keys: &Dump) -> Result<()> {
         !has("zookeeper/log/"),
         "ZooKeeper's journal has no checkpoint"
     );
+    let mut probed = keys.iter().filter(|(key, _)| key.contains("/tcp:"));
+    ensure!(
+        probed.any(|(_, check)| check.to_string().contains("critical")),
+        "the persistent instance has not been probed"
+    );
     let regional = ["gateway", "heard", "members", "region"]
         .into_iter()
         .flat_map(|kind| ["us", "eu", "sa"].map(|region| format!("/{kind}/{region}")));

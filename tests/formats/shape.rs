@@ -23,8 +23,11 @@ use crate::{
     sample::Sample,
 };
 
-/// The words in these fields depend on timing, and so do the names in the last one.
-const TIMED_FIELDS: &[&str] = &["Status", "in_sync", "RTTms"];
+/// The texts and the names in these fields depend on timing. The last two are the values of whatever a failover loses.
+const TIMED_FIELDS: &[&str] = &[".Status", ".in_sync", ".RTTms", ".Order[]", ".old", ".new"];
+
+/// This file also lists the attempts that have failed, and a machine has it only if it has watched a move.
+const MOVES: &str = "moves.json";
 
 /// Whether these keys under `meridian/v1/zookeeper/` exist depends on timing, as it does for a key on a lease.
 const TIMED_KEYS: &[&str] = &["closed/", "failover", "horizon", "purged"];
@@ -48,7 +51,13 @@ impl Shapes {
         let root = machines.dir();
         for file in NAMES.iter().flat_map(|name| files(&root.join(name))) {
             let name = without_ids(&file.strip_prefix(root)?.display().to_string());
-            shapes.add("files", name.clone());
+            // The node was stopped while it wrote this temporary file.
+            if name.ends_with(".new") {
+                continue;
+            }
+            if !name.ends_with(MOVES) {
+                shapes.add("files", name.clone());
+            }
             shapes.add_value(&name, &fs::read(&file)?);
         }
         let key = fs::read(root.join("us/archive.key"))?;
@@ -79,7 +88,10 @@ impl Shapes {
             let missing = stored
                 .difference(written)
                 .map(|item| format!("{place}: no more {item}"));
-            lines.extend(added.chain(missing));
+            if !place.contains(MOVES) {
+                lines.extend(added);
+            }
+            lines.extend(missing);
         }
         lines
     }
@@ -121,20 +133,22 @@ impl Shapes {
     }
 
     fn add_json(&mut self, place: &str, value: &Value) {
-        let is_timed = TIMED_FIELDS.iter().any(|field| place.ends_with(field));
+        // An archive has whichever states of the record and the settings it has seen. Their own files show their fields.
+        let is_timed = TIMED_FIELDS.iter().any(|field| place.ends_with(field))
+            || place.contains("body.installation .");
         match value {
             Value::Null => {}
             Value::Bool(_) => self.add(place, "boolean".to_owned()),
             Value::Number(_) => self.add(place, "number".to_owned()),
+            Value::String(_) | Value::Object(_) if is_timed => self.add(place, "data".to_owned()),
             Value::String(text) if text.starts_with('{') => self.add_value(place, text.as_bytes()),
             Value::String(text) => {
-                let word = if is_word(text) && !is_timed { text } else { "" };
+                let word = if is_word(text) { text } else { "" };
                 self.add(place, format!("string {word}"));
             }
             Value::Array(items) => items
                 .iter()
                 .for_each(|item| self.add_json(&format!("{place}[]"), item)),
-            Value::Object(_) if is_timed => self.add(place, "map".to_owned()),
             Value::Object(fields) => {
                 for (name, value) in fields {
                     let name = without_ids(name);
