@@ -8,7 +8,9 @@ use crate::{
     listener::{Listener, Port, ServerTls, check_advertised},
     protocol::{Protocols, protocol_tables},
     section::{Read, Section, tables},
-    values::{boolean, check_name, duration, endpoint, file, list, number, string, timeout},
+    values::{
+        boolean, check_name, duration, endpoint, file, list, number, string, string_if, timeout,
+    },
 };
 
 const MIB: u64 = 1 << 20;
@@ -40,6 +42,8 @@ tables! {
         advertise: Advertise = optional(list(endpoint())),
         /// Other gateways for the member list. Gateways linked to the same hub need no entry.
         peers: Vec<EtcdPeer> = or_empty(list(string("NAME=URL", peer))),
+        /// The clients that count as `root` while etcd's authentication is off: common names of certificates, or IP addresses.
+        operators: Vec<String> = or_empty(list(string_if("a common name or an IP address", |name| !name.is_empty()))),
         /// Largest write that the gateway forwards. etcd's own `--max-request-bytes` also applies.
         // The minimum is etcd's default. The maximum is half of the largest snapshot chunk on a link.
         max_request_bytes: u64 = or(10 * MIB, number(3 * MIB / 2..=32 * MIB)),

@@ -265,6 +265,7 @@ impl Gateway {
 
         let running = meridian_catalog::start(setup, &engine, Arc::new(NoRttSource), None, &tasks);
         let shared = Shared {
+            protector: Arc::new(|_keys| None),
             engine: &engine,
             limiter: &Limiter::new(Default::default()),
             catalog: Some(&running),

@@ -48,6 +48,8 @@ use crate::{
 };
 
 const RECORD: &str = "installation.json";
+/// The CAs that the client ports trust, and the revocations.
+pub(crate) const CLIENT_CAS: &str = "clients-ca.crt";
 pub(crate) const CERTIFICATE: &str = "node.crt";
 
 /// The address that the operator has last given this machine. The node asks the hubs to put this address into the record.
@@ -302,7 +304,7 @@ impl Directory {
             settings::SETTINGS,
             settings::APPLIED,
             CERTIFICATE,
-            "clients-ca.crt",
+            CLIENT_CAS,
             Self::ROOT,
             Self::CA_KEY,
             Self::NODE_KEY,
@@ -591,12 +593,13 @@ impl Directory {
             });
         // Reload the files at once. Until the reload, a removed hub could still open a link and sign a topology record.
         self.write_and_reload(LINK_MEMBERS, &members.collect::<String>())?;
-        self.write_and_reload("clients-ca.crt", &record.client_ca_file()?)?;
+        self.write_and_reload(CLIENT_CAS, &record.client_ca_file()?)?;
         let removed = record.revoked().map(|old| &old.key);
         let revoked = removed.chain(missed.removals.iter().map(|removal| &removal.key));
         self.write(
             ETCD_CRL,
-            self.key(Self::NODE_KEY)?.revocation_list(revoked)?,
+            self.key(Self::NODE_KEY)?
+                .revocation_list(revoked.map(|key| key.serial()))?,
         )?;
         self.store_applied_files(record, me)?;
         self.write(RECORD, serde_json::to_vec_pretty(stored)?)

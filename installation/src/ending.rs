@@ -11,6 +11,7 @@
 //! Only the home may store steps 2 and 3, so that the kept cluster has every acknowledged write. Every step can be
 //! repeated, so the command needs no state of its own to resume.
 
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod plain;
 

@@ -49,6 +49,9 @@ pub(crate) const HUB_NAME: &str = "hub.meridian.internal";
 /// The length of a [`PublicKey`].
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
 
+/// The purpose in the name of a CA for the clients of plain etcd.
+const PLAIN_CLIENTS: &str = "etcd clients";
+
 const SEALING_CONTEXT: &[u8] = b"meridian CA key 1";
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -110,22 +113,27 @@ impl PublicKey {
 
     /// Returns a trust store with the root CA that has this key.
     pub(crate) fn as_root(&self) -> Result<RootCertStore> {
-        // Build a certificate for the key with a temporary signer. Only the subject and the key of a trust anchor matter,
-        // so any key can sign it.
-        let signer = Key::generate()?;
         let mut roots = RootCertStore::empty();
-        roots.add(
-            self.ca_params("nodes")
-                .signed_by(self, &signer.issuer("nodes"))?
-                .der()
-                .clone(),
-        )?;
+        roots.add(self.trust_anchor("nodes")?.der().clone())?;
         Ok(roots)
+    }
+
+    /// Returns a CA for the clients of plain etcd. The certificates of [`Key::certify_client`] are not valid under it.
+    pub(crate) fn plain_client_ca(&self) -> Result<String> {
+        Ok(self.trust_anchor(PLAIN_CLIENTS)?.pem())
+    }
+
+    /// Only the subject and the key of a trust anchor matter, so a temporary key can sign it.
+    fn trust_anchor(&self, purpose: &str) -> Result<rcgen::Certificate> {
+        let signer = Key::generate()?;
+        Ok(self
+            .ca_params(purpose)
+            .signed_by(self, &signer.issuer(purpose))?)
     }
 
     /// The serial number of all node certificates for this key. They share the number, so that one entry in a revocation
     /// list revokes them all.
-    fn serial(&self) -> SerialNumber {
+    pub(crate) fn serial(&self) -> SerialNumber {
         // The leading 1 keeps the number positive, as X.509 requires, and gives it a fixed length.
         SerialNumber::from_slice(&[&[1], &digest(&SHA256, &self.0).as_ref()[..15]].concat())
     }
@@ -294,21 +302,41 @@ impl Key {
         name: &str,
         days: u32,
     ) -> Result<String> {
+        self.sign_client(key, name, days, "clients")
+    }
+
+    /// Signs a client's certificate under [`PublicKey::plain_client_ca`].
+    pub(crate) fn certify_plain_client(
+        &self,
+        key: &PublicKey,
+        name: &str,
+        days: u32,
+    ) -> Result<String> {
+        self.sign_client(key, name, days, PLAIN_CLIENTS)
+    }
+
+    fn sign_client(
+        &self,
+        key: &impl PublicKeyData,
+        name: &str,
+        days: u32,
+        purpose: &str,
+    ) -> Result<String> {
         let mut params = params(DnType::CommonName, name, days);
         // Use a random serial number, because one key can have several client certificates.
         params.serial_number = Some(Self::generate()?.public().serial());
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        Ok(params.signed_by(key, &self.issuer("clients"))?.pem())
+        Ok(params.signed_by(key, &self.issuer(purpose))?.pem())
     }
 
-    /// Returns a DER revocation list for the node certificates of `keys`. etcd compares only the serial numbers.
-    pub(crate) fn revocation_list<'a>(
+    /// Returns a DER revocation list for etcd, which compares only the serial numbers and checks no signature.
+    pub(crate) fn revocation_list(
         &self,
-        keys: impl Iterator<Item = &'a PublicKey>,
+        serials: impl Iterator<Item = SerialNumber>,
     ) -> Result<Vec<u8>> {
         let validity = self.public().ca_params("nodes");
-        let entry = |key: &PublicKey| RevokedCertParams {
-            serial_number: key.serial(),
+        let entry = |serial_number| RevokedCertParams {
+            serial_number,
             revocation_time: validity.not_before,
             reason_code: None,
             invalidity_date: None,
@@ -318,7 +346,7 @@ impl Key {
             next_update: validity.not_after,
             crl_number: unix_secs().into(),
             issuing_distribution_point: None,
-            revoked_certs: keys.map(entry).collect(),
+            revoked_certs: serials.map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         Ok(list.signed_by(&self.issuer("nodes"))?.der().to_vec())

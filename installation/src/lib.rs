@@ -95,6 +95,7 @@ pub use duties::{
         turn::RESTART_TIMEOUT,
     },
 };
+pub use ending::clients::LockedOut;
 pub use ending::cluster::{
     PlainCluster, check_room, delete_own_users, end_election, has_active_hub, make_plain,
     remove_members,

@@ -94,6 +94,7 @@ fn callers(request: &HubRequest) -> &'static [Standing] {
         | HubRequest::Endorse(_)
         | HubRequest::SetClientCa(_)
         | HubRequest::Remove { .. }
+        | HubRequest::RemoveGatewaysOf(_)
         | HubRequest::End(_)
         | HubRequest::LockOut(_)
         | HubRequest::AddClients(_)

@@ -230,6 +230,8 @@ pub enum HubRequest {
         /// Whether the removal is meant for the earlier machines with that name, and not for the present machine.
         is_former: bool,
     },
+    /// Ends the token with this [`Invitation::id`], and removes all gateways that have joined with it as stolen.
+    RemoveGatewaysOf(String),
     /// Makes this hub refuse the stolen machine with this name, and remove that machine when it can. This works without a home.
     LockOut(String),
     /// Asks for the settings and the outlook (a hub's report of its data and of the home). A suspended hub sends this once it has

@@ -303,6 +303,7 @@ impl Server {
             HubRequest::Resume => record.resume(key),
             HubRequest::Invite(new) => record.invite(new, local.now())?,
             HubRequest::RevokeToken(id) => record.revoke_tokens(std::slice::from_ref(id)),
+            HubRequest::RemoveGatewaysOf(token) => record.remove_gateways_of(token)?,
             HubRequest::Endorse(chain) => {
                 endorsement::check(chain, &local.dir.newest_root()?)?;
                 if record.is_rotating() {

@@ -12,7 +12,7 @@ import { admin, directory, etcdctlOptions, eventually, send, start, token } from
 const NODE = "eu/gateway";
 const SCRIPT = `</textarea><script>alert(1)</script>${MARKUP}`;
 
-after(start(["us/hub-1", NODE, "ap/gateway"], ["audit.file=audit.log", "gateway.consul.http=:8500", `gateway.consul.tokens=${token}`]));
+after(start(["us/hub-1", NODE, "ap/gateway"], ["audit.file=audit.log", "gateway.etcd.operators=client", "gateway.consul.http=:8500", `gateway.consul.tokens=${token}`]));
 
 const etcdctl = (...args) => execFileSync("etcdctl", [...etcdctlOptions(NODE), ...args], { encoding: "utf8" });
 const stored = (key, ...args) => etcdctl("get", key, "--print-value-only", ...args).slice(0, -1);

@@ -1,5 +1,6 @@
 //! `meridian history` and `meridian undo`. The status page's part is in `tests/browser`.
 
+mod access;
 mod protocols;
 
 use std::{

@@ -146,6 +146,16 @@ fn clients_and_machines_lose_their_access_and_the_root_rotates_while_clients_wri
 }
 
 #[test]
+fn revocations_outlast_a_restore_and_the_end_of_the_installation() -> Result<()> {
+    run("revocations")
+}
+
+#[test]
+fn plain_etcd_gets_the_operators_revocation_lists() -> Result<()> {
+    run("leave_with_own_lists")
+}
+
+#[test]
 fn one_command_removes_a_stolen_home_and_replaces_its_secrets() -> Result<()> {
     run("theft")
 }

@@ -582,6 +582,99 @@ access() {
     eventually prints OK as app/client us-2 2379 put secret last
 }
 
+revocations() {
+    is_archived() { meridian status --json >out && grep -qE "\"last\": ?${1:?}\b" out; }
+    revision() { etcdctl --command-timeout 30s --dial-timeout 30s put "$@" -w fields | awk '/"Revision"/ {print $3}'; }
+    publish() { curl -sS "${address[us-1]}:8848/nacos/v1/cs/configs" -d "tenant=dev&group=G&dataId=a&content=x&password=$(<"$1")"; }
+    mkdir archive
+    on us-1; sudo meridian init --region us --archive "file://$PWD/archive"
+    meridian config set etcd.flags=--bcrypt-cost=4 gateway.acl.default_policy=deny gateway.etcd.operators=app \
+        gateway.nacos.listen=:8848 gateway.nacos.allow_plaintext=true
+    systemctl; client
+    meridian credentials stolen
+    local name early
+    eventually meridian logins list
+    for name in kept leaked late; do meridian logins create $name --write dev >$name; done
+
+    echo "$SECONDS s: only the operator's certificate can turn authentication on"
+    as() { anonymous --endpoints "https://${address[us-1]}:2379" --cacert app/ca.crt --cert "$1/client.crt" --key "$1/client.key" "${@:2}"; }
+    eventually refuses gateway.etcd.operators as stolen user add root:mine
+    for name in 'user add root:secret' 'user add ann:secret' 'auth enable'; do etcdctl --command-timeout 30s $name; done
+    export ETCDCTL_USER=root:secret
+    eventually prints true publish leaked
+    early=$(revision greeting early)
+    eventually is_archived "$(revision greeting later)"
+
+    echo "$SECONDS s: a restore keeps the deletions that the archive has"
+    meridian logins delete leaked
+    eventually is_archived "$(revision greeting latest)"
+    meridian restore --to-revision "$early" --snapshot new.db
+    meridian restore --to-revision "$early" --snapshot old.db --old-users
+    lacks "$(<leaked)" new.db
+    grep -qa "$(<late)" new.db
+    grep -qa "$(<leaked)" old.db
+
+    echo "$SECONDS s: all sites also keep those that it lacks"
+    cp -a archive stalled
+    meridian logins delete late
+    etcdctl user delete ann
+    meridian restore --all-sites --from "file://$PWD/stalled" --to-revision "$early" --yes
+    eventually prints early etcdctl get greeting
+    eventually prints true publish kept
+    for name in leaked late; do prints 'not valid' publish $name; done
+    refuses 'not found' etcdctl user get ann
+
+    echo "$SECONDS s: one command removes the gateways of a leaked token"
+    sudo meridian token --gateway eu --reusable
+    sed -i 'p' tokens
+    for name in eu-1 eu-2; do on $name; sudo meridian join; systemctl; done
+    on us-1; eventually lists eu/eu-2
+    prints --reusable meridian token --list
+    local id
+    id=$(awk '/gateway/ {print $1}' out)
+    prints "remove --token $id --stolen" meridian token --revoke "$id"
+    refuses 'no token has this id' meridian remove --token 0123 --stolen
+    prints 'removed 2 gateways' meridian remove --token "$id" --stolen
+    grep -q -- --retire-root out
+    for name in eu-1 eu-2; do eventually has_ended $name; done
+    prints 'removed 0 gateways' meridian remove --token "$id" --stolen
+
+    echo "$SECONDS s: plain etcd refuses a revoked certificate"
+    meridian credentials stolen --revoke
+    refuses 'those of app. Add --new-credentials' meridian leave --all --yes
+    eventually prints early etcdctl get greeting
+    prints us-1/new-credentials meridian leave --all --yes --new-credentials
+    sh us-1/run-etcd &>plain.log &
+    eventually prints early as us-1/new-credentials/app get greeting
+    for name in stolen app; do refuses Error as $name get greeting; done
+    [ "$(ls us-1/new-credentials)" = app ]
+}
+
+leave_with_own_lists() {
+    issue() { openssl req -x509 -config /dev/null -subj "/CN=$1" -newkey ec -pkeyopt group:P-256 -noenc -keyout "$1.key" -out "$1.crt" "${@:2}" 2>/dev/null; }
+    as() { anonymous --endpoints "https://${address[us-1]}:2379" --cacert us-1/ca.crt --cert "$1.crt" --key "$1.key" "${@:2}"; }
+    local ca name
+    printf '[ca]\ndefault_ca = own\n[own]\ndatabase = index\ncrlnumber = number\ndefault_md = sha256\ndefault_crl_days = 9\n' >ca.conf
+    for ca in one two; do
+        issue $ca -addext basicConstraints=critical,CA:TRUE
+        for name in good bad; do issue $name-$ca -CA $ca.crt -CAkey $ca.key -addext extendedKeyUsage=clientAuth; done
+        : >index; echo 01 >number
+        openssl ca -config ca.conf -cert $ca.crt -keyfile $ca.key -revoke bad-$ca.crt
+        openssl ca -config ca.conf -cert $ca.crt -keyfile $ca.key -gencrl >>lists.crl
+    done
+    cat one.crt two.crt >both.crt
+    on us-1; sudo meridian init --region us
+    meridian config set gateway.etcd.tls.client_ca=both.crt gateway.etcd.tls.client_crl=lists.crl
+    systemctl
+    eventually prints OK as good-one put greeting hello
+    meridian leave --all --yes
+    sh us-1/run-etcd &>plain.log &
+    for ca in one two; do
+        eventually prints hello as good-$ca get greeting
+        refuses Error as bad-$ca get greeting
+    done
+}
+
 theft() {
     # as_builtin USER FILE COMMAND...: logs in with the newest password in a stolen file.
     as_builtin() { env --unset=ETCDCTL_USER etcdctl --user "meridian:$1" --password "$(head -n 1 "$2")" "${@:3}"; }

@@ -28,7 +28,7 @@ fn attempt(admin: SocketAddr, arguments: &str) -> Result<(bool, String)> {
     Ok((code == Some(0), output.trim().to_owned()))
 }
 
-fn run(admin: SocketAddr, arguments: &str) -> Result<String> {
+pub(crate) fn run(admin: SocketAddr, arguments: &str) -> Result<String> {
     let (has_succeeded, output) = attempt(admin, arguments)?;
     ensure!(has_succeeded, "{arguments}: {output}");
     Ok(output)
@@ -174,9 +174,13 @@ async fn consuls_api_cannot_make_the_list_of_logins_wrong() -> Result<()> {
     let admin = single.gateway.gateway.admin;
     let password = run(admin, "create shop --read dev")?;
     let consul = single.consul;
-    let token = consul
-        .get(&format!("/v1/acl/token/self?token={password}"))
+    let tokens = consul
+        .get(&format!("/v1/acl/tokens?token={MANAGEMENT}"))
         .await?;
+    let mut tokens = tokens.as_array().context("no list")?.iter();
+    let token = tokens
+        .find(|token| token["SecretID"] == password)
+        .context("the login is not listed")?;
     let id = token["AccessorID"].as_str().context("no accessor")?;
     let policies = json!({"Policies": [{"Name": "global-management"}]}).to_string();
     let changed = consul

@@ -5,6 +5,7 @@ mod commands;
 mod configs;
 mod developers;
 mod fixture;
+mod isolation;
 mod logins;
 mod naming;
 mod parameters;

@@ -23,9 +23,12 @@ use crate::{client::Client, plain_http, request};
 /// Panics if it does not exist.
 pub fn binary() -> PathBuf {
     let built = || {
-        // target/debug/deps/it-1234 -> target/debug/meridian
+        // A test is somewhere below the profile's directory, which has the binary.
         let test = env::current_exe().unwrap_or_default();
-        test.parent().unwrap_or(&test).with_file_name("meridian")
+        let mut candidates = test.ancestors().map(|dir| dir.join("meridian"));
+        candidates
+            .find(|path| path.is_file())
+            .unwrap_or_else(|| "target/debug/meridian".into())
     };
     let path = env::var_os("MERIDIAN_BIN").map_or_else(built, PathBuf::from);
     assert!(

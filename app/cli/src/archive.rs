@@ -1,10 +1,13 @@
 //! Reads a revision from an archive, for `meridian restore` and `meridian init --restore-from`.
 
-use anyhow::Result;
+mod access;
+
+use anyhow::{Context, Result};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_archive::{Archive, Plan, Target};
 use meridian_history::Point;
+use meridian_home::cluster::Cluster;
 use meridian_standby::bootstrap::Image;
 
 use crate::command::{show_note, show_warning};
@@ -22,7 +25,7 @@ pub(crate) struct Selection {
     /// Restore from revisions that the home has lost. --dry-run lists the branches
     #[arg(long, value_name = "NUMBER")]
     branch: Option<u64>,
-    /// Also take users, passwords and permissions back, even if that turns authentication off
+    /// Also take users, passwords, logins, tokens and ACLs back, even if that turns authentication off
     #[arg(long)]
     old_users: bool,
 }
@@ -49,17 +52,8 @@ impl Selection {
         let restored = archive.restore(self.target(), self.branch, &progress).await;
         bar.finish_and_clear();
         let (mut plan, mut image) = restored?;
-        // An earlier state may let in whom the operator has locked out since.
-        if !self.old_users
-            && let Some((auth_revision, users)) = plan.newest_users.take()
-        {
-            show_warning(
-                "authentication stays on, with the newest users, passwords and permissions. To restore those of that revision, add --old-users",
-            );
-            plan.users = users.inventory.users.len();
-            plan.lacks_users = false;
-            image.auth_revision = auth_revision;
-            image.users = users;
+        if !self.old_users {
+            access::keep_archived(archive, self.branch.is_some(), &mut plan, &mut image).await?;
         }
         if plan.newest_users.is_some() && !image.users.inventory.enabled {
             show_warning("--old-users turns authentication off");
@@ -72,6 +66,20 @@ impl Selection {
             plan.contents, plan.revision, plan.keys, plan.leases, plan.users, plan.time
         ));
         Ok((plan, image))
+    }
+
+    /// Adds the revocations that the `site`'s etcd has, and the archive may still lack.
+    pub(crate) async fn keep_present_access(
+        &self,
+        site: &Cluster,
+        plan: &mut Plan,
+        image: &mut Image,
+    ) -> Result<()> {
+        if self.old_users {
+            return Ok(());
+        }
+        let kept = access::keep_present(site, plan, image).await;
+        kept.context("cannot read the present users, tokens and ACLs from this site's etcd. Repeat the command")
     }
 }
 

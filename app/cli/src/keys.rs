@@ -56,6 +56,9 @@ pub(crate) struct UndoOptions {
     /// Include keys with a lease or a lock. A key whose lease has ended returns without one
     #[arg(long)]
     include_leased: bool,
+    /// Also put earlier ACLs, tokens and policies back, even if that gives someone access again
+    #[arg(long)]
+    include_access: bool,
     /// Show the difference; change nothing
     #[arg(long)]
     dry_run: bool,
@@ -239,6 +242,7 @@ pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
             .or(options.to.clone()),
         revisions: options.revision.clone(),
         leased: options.include_leased,
+        access: options.include_access,
         confirm: None,
     };
     let mut request = target.request(Command::Undo(undo.clone()))?;
@@ -338,6 +342,7 @@ fn command_line(
     UndoOptions {
         target,
         include_leased,
+        include_access,
         ..
     }: &UndoOptions,
     request: &HistoryRequest,
@@ -356,6 +361,7 @@ fn command_line(
             .as_ref()
             .map(|name| format!("--datacenter {}", quote(&escape(name.as_bytes())))),
         include_leased.then(|| "--include-leased".to_owned()),
+        include_access.then(|| "--include-access".to_owned()),
         target
             .include_reserved
             .then(|| "--include-reserved".to_owned()),

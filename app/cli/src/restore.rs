@@ -12,8 +12,10 @@ use meridian_admin::{client::AdminClient, moves::Line};
 use meridian_advice::Advice;
 use meridian_archive::{Archive, Store};
 use meridian_conf::Login;
+use meridian_home::cluster::Cluster;
 use meridian_installation::{Directory, Order, prepare_image};
-use meridian_node::{NodeSpec, RECOVER_PATH, archive_owner};
+use meridian_node::{NodeSpec, RECOVER_PATH, archive_owner, site_cluster};
+use meridian_runtime::TaskGroup;
 use meridian_standby::bootstrap::{
     BootstrapOptions, Commands, Fetch, Image, LocalMembers, Member, Tool, bundled_program,
 };
@@ -32,7 +34,7 @@ const QUOTA_MIN: u64 = 2 << 30;
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)), after_help = "\
-The new cluster has the keys and leases of the chosen revision. While authentication is on, it keeps the newest users. It starts a billion revisions \
+The new cluster has the keys and leases of the chosen revision. It keeps the newest users, tokens and ACLs. It starts a billion revisions \
 after the archive's end, so no client sees the revision go back. To put back only some keys while \
 clients run, use `meridian undo`. If all machines are lost, and for a drill, use `meridian init --restore-from URL`.
 
@@ -107,13 +109,13 @@ pub(crate) fn execute(options: &Options) -> Result<Exit> {
                     None
                 }
             },
-            async |spec, _| run(options, Some(spec)).await,
+            async |spec, tasks| run(options, Some(spec), tasks).await,
         ),
-        None => block_on(async |_| run(options, None).await),
+        None => block_on(async |tasks| run(options, None, tasks).await),
     }
 }
 
-async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
+async fn run(options: &Options, spec: Option<&NodeSpec>, tasks: &TaskGroup) -> Result<Exit> {
     let conf = spec.map(|spec| &spec.conf);
     let configured = conf.and_then(|conf| conf.archive.as_ref());
     let url = options
@@ -131,7 +133,9 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         .or(configured.and_then(|archive| archive.ca.as_deref()));
     let archive = Archive::new(Store::open(url, key_file, ca)?);
     let site = if options.all_sites { spec } else { None };
-    let site = site.map(|spec| LocalSite::new(spec, options)).transpose()?;
+    let site = site
+        .map(|spec| LocalSite::new(spec, options, tasks))
+        .transpose()?;
     let destination = match &options.data_dir {
         Some(dir) => {
             Some(Destination::new(dir, options.member.clone(), options.tool.as_deref()).await?)
@@ -145,7 +149,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         );
     }
 
-    let (plan, mut image) = options.selection.read(&archive).await?;
+    let (mut plan, mut image) = options.selection.read(&archive).await?;
     let revision = plan.revision;
     let new_revision = plan.new_revision;
     let own = conf.map(archive_owner).transpose()?.flatten();
@@ -159,12 +163,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         );
         show_warning("the archive belongs to another installation");
     }
-    if let Some(LocalSite { login, .. }) = &site {
-        let password = fs::read_to_string(&login.password_file)
-            .with_context(|| format!("cannot read {}", login.password_file.display()))?;
-        if let Some(warning) = prepare_image(&mut image, &login.user, &password).await? {
-            show_warning(&warning);
-        }
+    if site.is_some() {
         show_warning("all sites go back to this revision, and clients lose all later writes");
     }
     ensure!(
@@ -183,6 +182,10 @@ async fn run(options: &Options, spec: Option<&NodeSpec>) -> Result<Exit> {
         }
         _ if is_dry => text = "Nothing was changed.".to_owned(),
         (_, Some(site), _) => {
+            let selection = &options.selection;
+            selection
+                .keep_present_access(&site.cluster, &mut plan, &mut image)
+                .await?;
             site.restore(image).await?;
             text += &format!(
                 "\nThe other sites now repair themselves, unless moves are paused; watch `{}`. Every site keeps the later \
@@ -286,10 +289,11 @@ struct LocalSite {
     file: PathBuf,
     admin: AdminClient,
     login: Login,
+    cluster: Cluster,
 }
 
 impl LocalSite {
-    fn new(spec: &NodeSpec, options: &Options) -> Result<Self> {
+    fn new(spec: &NodeSpec, options: &Options, tasks: &TaskGroup) -> Result<Self> {
         let conf = &spec.conf;
         let member = spec.layout.site_member().context(
             format!("--all-sites needs a site from `{}` or `join` with managed etcd. Use --data-dir, then `{}`", Advice::Init, Advice::Recover),
@@ -297,12 +301,24 @@ impl LocalSite {
         let login = conf.home.as_ref().and_then(|home| home.login.clone());
         Ok(Self {
             login: login.context("the node must be running. Start it, and repeat the command")?,
+            cluster: site_cluster(spec, tasks)?
+                .context("the site has no cluster")?
+                .cluster,
             file: Directory::restore_file(&member.dir),
             admin: options.admin.or_configured(&conf.admin)?,
         })
     }
 
-    async fn restore(&self, image: Image) -> Result<()> {
+    async fn restore(&self, mut image: Image) -> Result<()> {
+        let Login {
+            user,
+            password_file,
+        } = &self.login;
+        let password = fs::read_to_string(password_file)
+            .with_context(|| format!("cannot read {}", password_file.display()))?;
+        if let Some(warning) = prepare_image(&mut image, user, &password).await? {
+            show_warning(&warning);
+        }
         let running = meridian_admin::client::get(&self.admin, "/healthz").await;
         running.context("the node must be running. Start it, and repeat the command")?;
         // The node must not take the file that another command is still writing.

@@ -10,6 +10,7 @@ mod frontends;
 mod instances;
 mod replica;
 mod services;
+mod turns;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -18,7 +19,7 @@ use std::{
 };
 
 use anyhow::Result;
-use developer::{Developer, UndoLocks};
+use developer::Developer;
 use instances::Permission;
 use meridian_admin::server::{KeysAction, Operator, Requester};
 use meridian_catalog::store::Store;
@@ -43,6 +44,7 @@ use tokio::{
     sync::{Mutex, mpsc},
     time::{Instant, sleep},
 };
+use turns::{DeveloperTurns, Turn};
 
 use crate::{
     config,
@@ -63,16 +65,15 @@ const NEEDS_LOGIN: &str =
 /// Who has sent a request, once that is verified.
 enum Caller {
     Operator(Operator),
-    Developer(Box<Developer>),
+    Developer(Box<Developer>, Turn),
 }
 
 struct Keys {
     conf: Arc<Conf>,
     node: Arc<Components>,
     /// Held during an undo, which has several states of its keys in memory.
-    undoing: Arc<Mutex<()>>,
-    /// The same for each developer, so that none of them delays an operator or another one.
-    developer_undoing: UndoLocks,
+    undoing: Mutex<()>,
+    developers: DeveloperTurns,
     /// The node's own login, if it has one.
     own: Cluster,
     /// Whether a call without a token is anonymous. A mirror's client certificate can name a user.
@@ -85,8 +86,8 @@ pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> 
     let keys = Arc::new(Keys {
         conf: Arc::new(conf.clone()),
         node: node.clone(),
-        undoing: Arc::default(),
-        developer_undoing: UndoLocks::default(),
+        undoing: Mutex::default(),
+        developers: DeveloperTurns::default(),
         own: match config::home_login(conf)? {
             Some(login) => Cluster::new(engine.home().clone(), Some(login)),
             None => engine.cluster().clone(),
@@ -121,27 +122,42 @@ impl Keys {
                 };
                 let author = self.author(&user, operator.address);
                 let caller = Caller::Operator(operator);
-                return self.serve(request, caller, author, output).await;
+                return self.serve(request, &caller, author, &output).await;
             }
             Requester::Developer { address } => address,
         };
+        // The node's own calls are exempt from quotas and fair shares, and a developer's must not be.
+        let peer = address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let account = self.node.limiter.account(peer);
+        let serving = self.serve_developer(request, (address, peer), output);
+        limits::run_for_client(&account, serving).await;
+    }
+
+    /// `peer` stands in for the `address` of a client on the Unix socket.
+    async fn serve_developer(
+        &self,
+        request: HistoryRequest,
+        (address, peer): (Option<IpAddr>, IpAddr),
+        output: mpsc::Sender<Line>,
+    ) {
         let logging_in = async {
             self.catch_up().await?;
-            Developer::log_in(&self.node, &request).await
+            let login = Developer::log_in(&self.node, &request);
+            let developer = self.developers.log_in(peer, login).await?;
+            let turn = self.developers.take(developer.name())?;
+            Ok::<_, Error>((developer, turn))
         };
         let login = tokio::select! {
             login = logging_in => login,
             () = output.closed() => return,
         };
         match login {
-            Ok(developer) => {
+            Ok((developer, turn)) => {
                 let author = self.author(&developer.name(), address);
-                let caller = Caller::Developer(Box::new(developer));
-                // The node's own calls are exempt from quotas, and a developer's must not be.
-                let peer = address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-                let account = self.node.limiter.account(peer);
-                let serving = self.serve(request, caller, author, output);
-                limits::run_for_client(&account, serving).await;
+                let caller = Caller::Developer(Box::new(developer), turn);
+                self.serve(request, &caller, author, &output).await;
+                // Keep the login's turn until the client has read all lines, as the admin port does with its own.
+                let _ = output.reserve_many(output.max_capacity()).await;
             }
             Err(error) => {
                 if matches!(error, Error::Denied(_)) {
@@ -164,9 +180,9 @@ impl Keys {
     async fn serve(
         &self,
         request: HistoryRequest,
-        caller: Caller,
+        caller: &Caller,
         author: Arc<Author>,
-        output: mpsc::Sender<Line>,
+        output: &mpsc::Sender<Line>,
     ) {
         let writes = matches!(&request.command, Command::Undo(undo) if undo.confirm.is_some())
             || matches!(request.command, Command::Write(_) | Command::Instance(_));
@@ -212,16 +228,16 @@ impl Keys {
         }
         let running = AUTHOR.scope(
             Some(author.clone()),
-            self.run(&request, &caller, &author, output.clone()),
+            self.run(&request, caller, &author, output.clone()),
         );
         let result = tokio::select! {
             result = Box::pin(running) => result,
             () = output.closed() => return record(Event::Operator, "Interrupted"),
         };
         let result = result.map_err(|error| match error {
-            Error::Call(error) if error.is_auth_required() => Error::Denied(match &caller {
+            Error::Call(error) if error.is_auth_required() => Error::Denied(match caller {
                 Caller::Operator(_) => format!("{error}: {NEEDS_LOGIN}"),
-                Caller::Developer(_) => error.to_string(),
+                Caller::Developer(..) => error.to_string(),
             }),
             other => other,
         });
@@ -291,22 +307,22 @@ impl Keys {
         let engine = &self.node.engine;
         let (developer, has_local_token) = match caller {
             Caller::Operator(operator) => (None, operator.has_local_token),
-            Caller::Developer(developer) => (Some(developer.as_ref()), false),
+            Caller::Developer(developer, _) => (Some(developer.as_ref()), false),
         };
         let is_node = has_local_token && request.login.is_none();
-        let (cluster, limit_max, undoing) = match developer {
-            Some(developer) => {
+        let (cluster, limit_max, undoing) = match caller {
+            Caller::Developer(developer, turn) => {
                 developer.check(request)?;
                 (
                     developer.cluster.clone(),
                     developer::LIMIT_MAX,
-                    self.developer_undoing.of(developer.name()),
+                    turn.undoing(),
                 )
             }
-            None => (
+            Caller::Operator(_) => (
                 self.operators_cluster(request, is_node).await?,
                 LIMIT_MAX,
-                self.undoing.clone(),
+                &self.undoing,
             ),
         };
         let selection = Selection {

@@ -297,6 +297,7 @@ impl Node {
             limiter: &limiter,
             catalog: catalog.as_ref(),
             peers: Arc::new(peers),
+            protector: protocols::protector(&spec.conf),
             metrics: Some(&metrics),
             tasks: root,
         };

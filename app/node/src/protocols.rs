@@ -1,9 +1,11 @@
 //! The list of client protocols.
 
+use std::sync::Arc;
+
 use anyhow::{Result, bail};
 use meridian_catalog::CatalogSetup;
 use meridian_conf::{Conf, Login};
-use meridian_frontend::{CatalogUse, Opened, Protocol};
+use meridian_frontend::{CatalogUse, Opened, Protector, Protocol};
 pub(crate) use meridian_gateway_consul::{logins as stored_logins, unconfirmed};
 use meridian_history::protocol::Presentation;
 use meridian_keyspace::KeyScope;
@@ -32,6 +34,17 @@ pub fn key_names() -> impl Iterator<Item = (&'static str, Presentation)> {
     PROTOCOLS
         .iter()
         .filter_map(|protocol| Some((protocol.table()?.name(), protocol.presentation())))
+}
+
+pub(crate) fn protector(conf: &Conf) -> Protector {
+    let conf = conf.clone();
+    Arc::new(move |keys| {
+        let mut all = PROTOCOLS.iter();
+        Some(
+            all.find(|protocol| protocol.has_protected_data(&conf, keys))?
+                .name(),
+        )
+    })
 }
 
 /// Checks the settings of the frontends, apart from their password files.

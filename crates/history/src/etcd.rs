@@ -129,6 +129,8 @@ pub struct EtcdKeys {
 pub enum Claim {
     /// An operator may write it, even if it is reserved.
     Writable,
+    /// Like `Writable`, but it holds an access rule, which an undo leaves alone.
+    Access,
     /// Nobody may write it as an etcd key, for this reason.
     Protected(&'static str),
 }
@@ -161,9 +163,17 @@ impl Space for EtcdKeys {
         })
     }
 
+    fn keep_access(&self, edit: &mut Edit) -> bool {
+        let is_rule = (self.claim)(&edit.name) == Some(Claim::Access);
+        if is_rule {
+            edit.after.clone_from(&edit.before);
+        }
+        is_rule
+    }
+
     fn refusal(&self, Edit { name, .. }: &Edit) -> Option<&'static str> {
         match (self.claim)(name) {
-            Some(Claim::Writable) => None,
+            Some(Claim::Writable | Claim::Access) => None,
             Some(Claim::Protected(reason)) => Some(reason),
             None => name
                 .starts_with(RESERVED)

@@ -230,6 +230,8 @@ pub struct Undo {
     pub revisions: Option<String>,
     /// Whether to include keys that have a lease or a lock.
     pub leased: bool,
+    /// Whether to put earlier access rules back too.
+    pub access: bool,
     /// The plan to carry out. Without it, nothing is written.
     pub confirm: Option<Plan>,
 }

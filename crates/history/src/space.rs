@@ -220,6 +220,11 @@ pub trait Space: Send + Sync {
         ))
     }
 
+    /// Takes any change of access rules out of an edit. Returns whether there was one.
+    fn keep_access(&self, _edit: &mut Edit) -> bool {
+        false
+    }
+
     /// Returns why an operator must never make this edit.
     fn refusal(&self, _edit: &Edit) -> Option<&'static str> {
         None

@@ -60,7 +60,12 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     let mut edits = Vec::new();
     let mut skipped = Vec::new();
     let mut hasher = DefaultHasher::new();
-    for (edit, reason) in difference {
+    let mut kept_rules = 0;
+    for (mut edit, reason) in difference {
+        // Earlier rules may let in whom the operator has locked out since.
+        let keeps_rules = !request.access && job.space.keep_access(&mut edit);
+        let is_only_rules =
+            keeps_rules && content(edit.before.as_ref()) == content(edit.after.as_ref());
         let is_owned = !request.leased
             && edit
                 .before
@@ -70,6 +75,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         match reason
             .or(job.refusal(&edit))
             .or(is_owned.then_some("has a lease or a lock; see --include-leased"))
+            .or(is_only_rules.then_some("only its access rules differ; see --include-access"))
         {
             Some(reason) => skipped.push((edit.name, reason.to_owned())),
             None => {
@@ -79,6 +85,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
                     content(edit.after.as_ref()),
                 )
                     .hash(&mut hasher);
+                kept_rules += usize::from(keeps_rules);
                 edits.push(edit);
             }
         }
@@ -106,6 +113,12 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         job.note(format!(
             "{} more changes are not shown. Use --limit to see them.",
             edits.len() - job.limit
+        ))
+        .await?;
+    }
+    if kept_rules > 0 {
+        job.note(format!(
+            "{kept_rules} of these keep their present access rules. Use --include-access to put the earlier rules back."
         ))
         .await?;
     }

@@ -26,6 +26,9 @@ const CURRENT: u32 = 2;
 
 const FORMAT_1_PREFIX: &str = "meridian/v1/consul/";
 
+/// The prefixes of the ACL keys, in all formats.
+pub(crate) const ACL_PREFIXES: [&str; 2] = [keys::ACL_PREFIX, "meridian/v1/consul/acl/"];
+
 /// The kinds of keys under [`FORMAT_1_PREFIX`] that are the catalog's. The other kinds are still Consul's.
 const FORMAT_1_KINDS: [&str; 12] = [
     "acl",

@@ -8,6 +8,7 @@
 //!    commits each [`draft`] as pending changes, or as one transaction at the home.
 //! 3. Background tasks, which [`start`] runs: `regional`, [`nodes`], [`owners`], [`checks`] and [`rtt`].
 
+pub mod access;
 pub mod catalog;
 pub mod checks;
 mod config;

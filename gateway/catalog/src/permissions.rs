@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The problem that a frontend reports while ACLs are on and etcd's authentication is off.
-pub const TOKENS_EXPOSED: &str = "ACLs are enabled but etcd authentication is not, so any etcd client can get all tokens and \
-    passwords from a snapshot. Enable etcd authentication (docs/security.md)";
+/// The problem that a frontend reports while ACLs are on, and [`Store::are_tokens_exposed`](crate::store::Store::are_tokens_exposed).
+pub const TOKENS_EXPOSED: &str = "ACLs are enabled but etcd authentication is not, so any client that reaches etcd directly can \
+    read all tokens and passwords. Enable etcd authentication (docs/security.md)";
 
 /// The result of looking up a secret.
 pub enum Token {
@@ -80,4 +80,7 @@ pub trait Rights: Send + Sync {
 
     /// Decides on access to a name in a region.
     fn allows(&self, region: &str, resource: Resource, name: &str, access: Access) -> bool;
+
+    /// Whether the token is a [`NamespaceLogin`].
+    fn is_login(&self) -> bool;
 }

@@ -582,6 +582,11 @@ impl Store {
         NodeRef::new(&self.region, name)
     }
 
+    /// Whether the home is an etcd outside an installation, and lets anyone read. Gateways cannot guard its own ports.
+    pub fn are_tokens_exposed(&self) -> bool {
+        !self.engine.has_hub() && self.engine.is_readable_by(Reader::Anonymous)
+    }
+
     /// Returns this region and those with a gateway or records.
     pub fn known_regions(&self) -> BTreeSet<String> {
         self.catalog.read(|index| {

@@ -2,6 +2,7 @@
 //!
 //! Records contain their rules in parsed form, so a replica never parses a policy.
 
+mod named_services;
 mod rules;
 
 use std::{
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::model::{Indexes, Service};
+use named_services::NamedServices;
 pub(crate) use rules::{Access, Resource, Rules};
 
 /// The id of the policy `global-management`.
@@ -210,6 +212,8 @@ pub(crate) struct Acls {
     by_id: [BTreeMap<String, Arc<AclEntry>>; 3],
     by_name: [HashMap<String, Arc<AclEntry>>; 3],
     expirations: BTreeSet<(u64, String)>,
+    /// The services that the records name, apart from logins.
+    pub(crate) named_services: NamedServices,
 }
 
 impl Default for Acls {
@@ -221,6 +225,7 @@ impl Default for Acls {
             by_id: Default::default(),
             by_name: Default::default(),
             expirations: BTreeSet::new(),
+            named_services: NamedServices::default(),
         };
         acls.set(Kind::Token, ANONYMOUS_ID, None);
         acls.set(Kind::Policy, MANAGEMENT_ID, None);
@@ -234,6 +239,7 @@ impl Acls {
         let by_id = &mut self.by_id[kind as usize];
         let by_name = &mut self.by_name[kind as usize];
         if let Some(old) = by_id.remove(id) {
+            self.named_services.remove(&old.record);
             let name = kind.normalize(&old.record.name);
             // The same revision may have given the name to another record.
             if by_name
@@ -253,6 +259,7 @@ impl Acls {
         if let Some(entry) = entry.or_else(built_in).map(Arc::new) {
             self.expirations
                 .extend(entry.record.expires.map(|at| (at, id.to_owned())));
+            self.named_services.add(&entry.record);
             by_name.insert(kind.normalize(&entry.record.name), Arc::clone(&entry));
             by_id.insert(id.to_owned(), entry);
         }
@@ -325,14 +332,24 @@ impl Acls {
         if !may_exist {
             return Token::Unknown;
         }
-        let authorizer = self.resolve(config, secret);
+        let authorizer = self.resolve_any(config, secret);
         authorizer.map_or(Token::Unknown, |authorizer| {
             Token::Known(Box::new(authorizer))
         })
     }
 
     /// Returns the permissions of a secret, or `None` if no token has it. Without ACLs, any secret may do anything.
+    ///
+    /// The password of a login is no token for Consul's clients. As the default token, it leaves them the anonymous one.
     pub(crate) fn resolve(&self, config: &AclConfig, secret: Option<&str>) -> Option<Authorizer> {
+        match self.resolve_any(config, secret)? {
+            authorizer if !authorizer.is_login() => Some(authorizer),
+            _ if secret.is_none() => self.resolve_any(config, Some(ANONYMOUS_SECRET)),
+            _ => None,
+        }
+    }
+
+    fn resolve_any(&self, config: &AclConfig, secret: Option<&str>) -> Option<Authorizer> {
         let secret = secret
             .or(config.default_token.as_deref())
             .unwrap_or(ANONYMOUS_SECRET);
@@ -397,7 +414,12 @@ impl Rights for Authorizer {
         name: &str,
         access: permissions::Access,
     ) -> bool {
-        Self::allows(self, region, resource.into(), name, access.into())
+        let is_meant = resource != permissions::Resource::Key || self.is_meant_for(region, name);
+        is_meant && Self::allows(self, region, resource.into(), name, access.into())
+    }
+
+    fn is_login(&self) -> bool {
+        (self.token.as_ref()).is_some_and(|token| token.record.login.is_some())
     }
 }
 
@@ -443,6 +465,18 @@ impl Authorizer {
         }
         let rule = self.find(region, Resource::Key, name);
         self.elsewhere.is_none() && matches!(rule, Some((_, Access::Deny)))
+    }
+
+    /// Whether the token may reach another protocol's value, whose name starts with that protocol's folder.
+    ///
+    /// A rule for all keys, or the default policy, was meant for Consul's entries. That does not matter for a manager, who
+    /// can grant itself any rule, nor for the anonymous token, which an open port of that protocol uses.
+    fn is_meant_for(&self, region: &str, name: &str) -> bool {
+        let folder = name.find('/').unwrap_or(name.len());
+        let rule = self.find(region, Resource::Key, name);
+        rule.is_some_and(|(length, _)| length >= folder)
+            || (self.token.as_ref()).is_some_and(|token| token.record.id == ANONYMOUS_ID)
+            || self.allows(region, Resource::Acl, "", Access::Write)
     }
 
     fn find(&self, region: &str, resource: Resource, name: &str) -> Option<(usize, Access)> {

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use meridian_catalog::{CatalogHandle, permissions::TOKENS_EXPOSED};
-use meridian_engine::{FrontendStatus, Reader};
+use meridian_engine::FrontendStatus;
 use meridian_frontend::{DeveloperLogin, Frontend, Shared, SpaceRequest};
 use meridian_history::Space;
 use meridian_runtime::accept::Server;
@@ -78,7 +78,7 @@ impl Frontend for FrontendHandle {
         let has_acls = self.store.catalog.read(|index| {
             index.is_loaded() && Records::of(index).acls.settings(&self.acl).is_some()
         });
-        let is_exposed = has_acls && self.store.engine.is_readable_by(Reader::Anonymous);
+        let is_exposed = has_acls && self.store.are_tokens_exposed();
         let is_unrecorded = self.store.catalog.read(|index| {
             let recorded = Records::of(index).acls.recorded;
             let differs = self

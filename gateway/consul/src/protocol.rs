@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use meridian_catalog::{CatalogConfig, CatalogSetup, CheckRules};
+use meridian_catalog::{CatalogConfig, CatalogSetup, CheckRules, access};
 use meridian_conf::{Conf, DefaultPolicy, ProtocolTable, Secret};
 use meridian_engine::{Engine, quota::Content};
 use meridian_frontend::{
@@ -22,7 +22,7 @@ use meridian_history::{
     Claim,
     protocol::{FileFormat, Presentation},
 };
-use meridian_keyspace::{KeyRange, KeyScope};
+use meridian_keyspace::{KeyRange, KeyScope, Record, SharedKeyspace};
 use meridian_runtime::{telemetry::Metric, tls};
 
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
     dns::{self, DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     frontend::serve,
     import,
-    keys::{ACL_PREFIX, KV_PREFIX, OWN_PREFIX, PREFIX},
+    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX, count},
     metrics::METRICS,
     records::Records,
     regions::RegionsConfig,
@@ -118,11 +118,30 @@ impl Protocol for Consul {
     }
 
     fn claim(&self, _: &Conf, _: &Engine, key: &[u8]) -> Option<Claim> {
-        if key.starts_with(OWN_PREFIX.as_bytes()) || key.starts_with(PREFIX.as_bytes()) {
+        if access::contains(key) {
+            Some(Claim::Access)
+        } else if key.starts_with(OWN_PREFIX.as_bytes()) || key.starts_with(PREFIX.as_bytes()) {
             Some(Claim::Writable)
         } else {
             None
         }
+    }
+
+    fn has_protected_data(&self, conf: &Conf, keys: &Arc<SharedKeyspace>) -> bool {
+        let settings = conf.protocol::<ConsulSettings>();
+        let needs_token = access::is_enforced(keys)
+            || settings.is_some_and(|settings| settings.requires_token(conf.acl()));
+        let global = settings.map_or(KV_PREFIX, |settings| &settings.kv_prefix);
+        let has_entries = |prefix: &&str| count(keys, prefix.as_bytes()) > 0;
+        access::has_tokens(keys) || needs_token && [global, DATACENTERS].iter().any(has_entries)
+    }
+
+    fn access_prefixes(&self, _restored: &[Record]) -> Vec<String> {
+        access::prefixes()
+    }
+
+    fn keep_access(&self, restored: &mut Vec<Record>, newest: &[Record]) -> bool {
+        access::keep_newest(restored, newest)
     }
 
     fn import(&self) -> Option<Command> {

@@ -206,6 +206,10 @@ impl Extension for Records {
         self.acls.token(&self.acl_config, secret)
     }
 
+    fn names_service(&self, service: &str) -> bool {
+        self.acls.named_services.contains(service)
+    }
+
     fn last_grant(&self) -> u64 {
         self.kv.last_grant
     }

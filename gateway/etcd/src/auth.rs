@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_engine::auth::{Access, Authorizer, Credential, Identity, OPERATOR_ROLE, Permissions};
+use meridian_engine::{
+    Mode,
+    auth::{Access, Authorizer, Credential, Identity, OPERATOR_ROLE, Permissions},
+};
 use meridian_etcd_api::{Method, etcdserverpb::AuthenticateRequest};
 use meridian_home::cluster::TokenCheck;
 use prost::Message;
@@ -13,7 +16,7 @@ use tonic::Code;
 use crate::{
     call::{Call, UnaryResult},
     failure::Failure,
-    forward,
+    forward, protected,
 };
 
 /// How long a call with only a certificate waits for the permissions to be confirmed.
@@ -48,11 +51,12 @@ pub(crate) async fn await_new_grants(auth: &Authorizer) {
     let _ = timeout(GRANT_TIMEOUT, auth.refresh_policy()).await;
 }
 
-/// Returns whether the client may use the reserved keys: it has the role `root` or `meridian-operator`.
+/// Returns whether the client may use the reserved keys: it has the role `root` or `meridian-operator`, or is listed as an
+/// operator while authentication is off.
 pub(crate) async fn is_operator(call: &Call<'_>) -> Result<bool, Failure> {
     match call.credential() {
         _ if call.frontend().api.expose_reserved_keys => Ok(true),
-        None => Ok(false),
+        None => Ok(call.engine().mode() == Mode::Local && call.connection.is_listed_operator()),
         Some(Credential::CommonName(name)) => {
             let access = certificate_access(call, name, |_| true).await?;
             Ok(matches!(access, Access::Limited(user) if user.is_operator()))
@@ -79,6 +83,7 @@ pub(crate) async fn authenticate(call: &Call<'_>, message: Bytes) -> UnaryResult
 /// Forwards a change of users, roles or the authentication setting. It takes effect on this gateway
 /// before the client gets the response. If the home's response is lost, the next poll detects it.
 pub(crate) async fn change(call: &Call<'_>, message: Bytes) -> UnaryResult {
+    protected::check(call).await?;
     let reply = forward::unary(call, message).await?;
     call.engine().auth().note_policy_changed();
     if call.method == Method::AuthEnable {

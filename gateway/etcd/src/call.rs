@@ -1,5 +1,6 @@
 //! The state that handlers work with: the frontend, a connection and a call.
 
+use std::net::IpAddr;
 use std::{
     sync::{
         Arc,
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use meridian_engine::{Engine, Epoch, LostPosition, Mode, Position, View, auth::Credential};
 use meridian_etcd_api::{EtcdError, Method};
-use meridian_frontend::Peer;
+use meridian_frontend::{Peer, Protector};
 use meridian_keyspace::Revision;
 use meridian_runtime::{
     accept::Server, audit::Author, browser::BrowserPolicy, limits::Account, telemetry::Metrics,
@@ -47,6 +48,10 @@ pub struct ApiConfig {
     pub metrics: Option<Metrics>,
     /// Gives every client access to the reserved keys. Only for a port that emulates a plain etcd cluster.
     pub expose_reserved_keys: bool,
+    /// The common names and IP addresses of the clients that count as `root` while authentication is off.
+    pub operators: Vec<String>,
+    /// Finds the data that only operators may get. `None` if no other protocol can have any.
+    pub protector: Option<Protector>,
 }
 
 impl Default for ApiConfig {
@@ -56,6 +61,8 @@ impl Default for ApiConfig {
             max_request_bytes: 1536 << 10,
             metrics: None,
             expose_reserved_keys: false,
+            operators: Vec::new(),
+            protector: None,
         }
     }
 }
@@ -135,6 +142,15 @@ impl Connection {
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.frontend.engine
+    }
+
+    /// Whether [`ApiConfig::operators`] has the client. An address never matches a certificate's name.
+    pub(crate) fn is_listed_operator(&self) -> bool {
+        let operators = &self.frontend.api.operators;
+        operators.iter().any(|entry| match entry.parse::<IpAddr>() {
+            Ok(address) => address.to_canonical() == self.account.peer.to_canonical(),
+            Err(_) => self.common_name.as_ref() == Some(entry),
+        })
     }
 
     /// Returns the floor, or an error if that revision was lost in a failover.

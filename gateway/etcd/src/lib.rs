@@ -21,6 +21,7 @@ mod json;
 mod limits;
 mod metadata;
 mod metrics;
+mod protected;
 mod protocol;
 mod range;
 mod reserved;

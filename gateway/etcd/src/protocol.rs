@@ -60,6 +60,8 @@ impl Protocol for Etcd {
                 max_request_bytes: etcd.max_request_bytes as usize,
                 metrics: shared.metrics.cloned(),
                 expose_reserved_keys: false,
+                operators: etcd.operators,
+                protector: Some(shared.protector.clone()),
             };
             let config = FrontendConfig {
                 limiter: shared.limiter.clone(),

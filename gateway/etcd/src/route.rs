@@ -18,7 +18,7 @@ use crate::{
     failure::Failure,
     forward, limits,
     metrics::CallTelemetry,
-    range, reserved, split, watch,
+    protected, range, reserved, split, watch,
     wire::PREFIX_BYTES,
 };
 
@@ -98,6 +98,10 @@ async fn dispatch_stream(call: &Call<'_>, requests: Requests) -> StreamResult {
         Method::ElectionObserve => {
             let message = reserved::check_target(call, first_request(requests).await?).await?;
             forward::stream(call, single_request(message)).await
+        }
+        Method::MaintenanceSnapshot => {
+            protected::check(call).await?;
+            forward::stream(call, requests).await
         }
         _ => forward::stream(call, requests).await,
     }

@@ -19,7 +19,7 @@ use meridian_catalog::{
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
 use meridian_history::{Author, Claim, Permissions, Space, protocol::Presentation};
-use meridian_keyspace::{KeyRange, KeyScope};
+use meridian_keyspace::{KeyRange, KeyScope, Record, SharedKeyspace};
 use meridian_runtime::{
     TaskGroup,
     accept::Server,
@@ -83,6 +83,23 @@ pub trait Protocol: Sync {
         None
     }
 
+    /// Whether `keys` has secrets of this protocol, or data that its access control protects. It is also called on nodes
+    /// that do not serve the protocol, and may visit all of the protocol's keys.
+    fn has_protected_data(&self, _conf: &Conf, _keys: &Arc<SharedKeyspace>) -> bool {
+        false
+    }
+
+    /// Returns the prefixes of the etcd keys that hold its access rules, in a cluster with the `restored` keys.
+    fn access_prefixes(&self, _restored: &[Record]) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Gives the `restored` keys the access rules of `newest`, which has the newest keys under at least the
+    /// [`Protocol::access_prefixes`]. Returns whether the rules differed.
+    fn keep_access(&self, _restored: &mut Vec<Record>, _newest: &[Record]) -> bool {
+        false
+    }
+
     /// Its subcommand of `meridian import`.
     fn import(&self) -> Option<Command> {
         None
@@ -139,6 +156,9 @@ impl Opened {
     }
 }
 
+/// Returns the name of a protocol that has protected data in a replica, if there is one.
+pub type Protector = Arc<dyn Fn(&Arc<SharedKeyspace>) -> Option<&'static str> + Send + Sync>;
+
 /// What all frontends of a node share.
 pub struct Shared<'a> {
     /// The replica and the connection to the home.
@@ -149,6 +169,8 @@ pub struct Shared<'a> {
     pub catalog: Option<&'a CatalogHandle>,
     /// Lists the region's other gateways.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
+    /// Asks all protocols for [`Protocol::has_protected_data`].
+    pub protector: Protector,
     /// The node's metrics, for a port that serves them.
     pub metrics: Option<&'a Metrics>,
     /// The parent of the frontends' tasks.

@@ -279,6 +279,25 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
+    /// Requires the right to add an instance to a service.
+    ///
+    /// The default namespace and group share their names with Consul's services, and a login has no right to those.
+    pub(crate) fn require_registration(&self, service: &ServiceName) -> Result<()> {
+        self.require_service(service, Access::Write)?;
+        let is_login = (self.grant()?.0.as_ref()).is_some_and(|rights| rights.is_login());
+        let name = &service.in_catalog;
+        let is_foreign = is_login
+            && *name == service.name
+            && (self.store.catalog).read(|index| index.belongs_to_agents(name));
+        ensure!(
+            !is_foreign,
+            Denied,
+            "the service {name:?} belongs to Consul's clients, so a login cannot register it. Choose another name or group, or \
+             use a Consul token for that service as the password"
+        );
+        Ok(())
+    }
+
     /// Requires the right to change what a service has in all regions.
     pub(crate) fn require_service_everywhere(&self, service: &ServiceName) -> Result<()> {
         self.require(

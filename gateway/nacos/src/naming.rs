@@ -51,7 +51,7 @@ async fn prepare(
     instances: &[Instance],
     lifetime: Lifetime,
 ) -> Result<Vec<ServiceRecord>> {
-    call.require_service(service, Access::Write)?;
+    call.require_registration(service)?;
     ensure!(
         instances.len() <= BATCH_MAX,
         Invalid,

@@ -7,12 +7,13 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use meridian_catalog::{
+    access,
     catalog::{Catalog, Topic},
-    keys::scan,
+    keys::{count, scan},
     permissions::{Access, Resource, Rule, TOKENS_EXPOSED, Token},
 };
 use meridian_conf::{Conf, ProtocolTable};
-use meridian_engine::{DerivedState, Engine, FrontendStatus, Reader, quota::Content};
+use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
 use meridian_frontend::{
     CatalogUse, DeveloperLogin, Frontend, Opened, Protocol, Shared, SpaceRequest,
     command::Command,
@@ -116,6 +117,10 @@ impl Protocol for Nacos {
     fn claim(&self, _: &Conf, _: &Engine, key: &[u8]) -> Option<Claim> {
         key.starts_with(CONFIGS.as_bytes())
             .then_some(Claim::Protected("is a Nacos config; use --nacos"))
+    }
+
+    fn has_protected_data(&self, _conf: &Conf, keys: &Arc<SharedKeyspace>) -> bool {
+        access::is_enforced(keys) && count(keys, CONFIGS.as_bytes()) > 0
     }
 
     fn import(&self) -> Option<Command> {
@@ -223,7 +228,7 @@ impl Frontend for Running {
         let has_acls = store
             .catalog
             .read(|index| index.is_loaded() && matches!(index.token(None), Token::Known(_)));
-        let is_exposed = has_acls && store.engine.is_readable_by(Reader::Anonymous);
+        let is_exposed = has_acls && store.are_tokens_exposed();
         let format = store.format_problem();
         let problems = [
             (store.engine.lacks_login(), NO_ETCD_USER),
@@ -233,9 +238,7 @@ impl Frontend for Running {
             (is_exposed, TOKENS_EXPOSED),
         ];
         let replica = store.engine.replica();
-        let configs = replica.map_or(0, |keyspace| {
-            meridian_catalog::keys::count(&keyspace, CONFIGS.as_bytes())
-        });
+        let configs = replica.map_or(0, |keyspace| count(&keyspace, CONFIGS.as_bytes()));
         FrontendStatus {
             problem: problems
                 .into_iter()

@@ -38,6 +38,11 @@ pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> R
     if allowed { Ok(()) } else { Err(Error::NoAuth) }
 }
 
+/// Whether the encoded `acl` tells some clients from others.
+pub(crate) fn names_someone(acl: &Bytes) -> bool {
+    *acl != *OPEN && (entries(acl).iter()).any(|entry| entry.identity.scheme != "world")
+}
+
 fn entries(acl: &Bytes) -> Vec<Acl> {
     decode(&mut acl.clone()).unwrap_or_default()
 }

@@ -1,12 +1,10 @@
 //! Reads past states of the tree from past keys, and puts nodes back through the journal.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use meridian_engine::{Admission, Level, Reader};
-use meridian_keyspace::{
-    Change, Commit, HistoryLimits, Keyspace, Record, Revision, SharedKeyspace, record::Fields,
-};
+use meridian_keyspace::{Change, Commit, Record, Revision, record::Fields};
 use meridian_runtime::{Backoff, audit::Author, unix_ms};
 use tokio::time::Instant;
 
@@ -90,6 +88,13 @@ impl PastNode {
         self.node.acl.clone()
     }
 
+    /// Returns this earlier node with the ACL of the `present` one, or `None` if it may keep its own.
+    pub(crate) fn with_acl_of(mut self, present: Self) -> Option<Self> {
+        let must_change = self.node.must_take_acl_of(&present.node);
+        self.node.acl = present.node.acl;
+        must_change.then_some(self)
+    }
+
     /// Describes the ACL, without password hashes. Empty if anyone may do anything.
     pub fn describe_acl(&self) -> String {
         let entries = self.acl_entries().into_iter().map(|entry| {
@@ -160,12 +165,7 @@ pub struct PastTree(Journal);
 impl PastTree {
     /// Builds the tree from all keys under `prefix` at `revision`.
     pub fn new(prefix: &str, revision: Revision, records: Vec<Record>) -> Self {
-        let limits = HistoryLimits {
-            bytes: 1 << 20,
-            revisions: 1,
-        };
-        let keys = SharedKeyspace::new(Keyspace::restore(limits, revision, records));
-        Self(Journal::load(prefix.to_owned(), Arc::new(keys)))
+        Self(Journal::of_records(prefix, revision, records))
     }
 
     /// Returns all nodes with their paths.

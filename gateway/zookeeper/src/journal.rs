@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use meridian_keyspace::{Change, Record, Revision, SharedKeyspace};
+use meridian_keyspace::{Change, HistoryLimits, Keyspace, Record, Revision, SharedKeyspace};
 use meridian_revlog::topology::{self, Topology};
 use parking_lot::Mutex;
 
@@ -149,6 +149,16 @@ impl Journal {
         } else {
             Self::replay(store(), &parts)
         }
+    }
+
+    /// Builds the tree from all keys under `prefix` at `revision`.
+    pub(crate) fn of_records(prefix: &str, revision: Revision, records: Vec<Record>) -> Self {
+        let limits = HistoryLimits {
+            bytes: 1 << 20,
+            revisions: 1,
+        };
+        let keys = SharedKeyspace::new(Keyspace::restore(limits, revision, records));
+        Self::load(prefix.to_owned(), Arc::new(keys))
     }
 
     /// Executes all entries. The next checkpoint deletes the `invalid` keys.

@@ -5,6 +5,7 @@
 //! Checkpoints replace journal entries with the resulting znodes. Reads and watches are local. See decision
 //! 0013 for the design and `docs/zookeeper.md` for the guarantees.
 
+mod access;
 mod acl;
 mod admin;
 mod audit;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
+    acl,
     jute::{codec, decode, records},
     proto::{Error, Identity, Stat},
     store::{DATA, KEY_BYTES_MAX, NODES, SESSIONS, Store, id_key, is_value_key},
@@ -97,6 +98,14 @@ impl Node {
 
     pub(crate) fn data_key(&self, path: &str) -> String {
         (self.value.0.clone()).unwrap_or_else(|| [DATA, or_root(path)].concat())
+    }
+
+    /// Whether this earlier state must get the ACL that its path has at `present`, when it is put back.
+    ///
+    /// A client that has created a deleted node again as an open one has not decided to publish the earlier data.
+    pub(crate) fn must_take_acl_of(&self, present: &Self) -> bool {
+        let is_same_node = self.stat.czxid == present.stat.czxid;
+        self.acl != present.acl && (is_same_node || acl::names_someone(&present.acl))
     }
 
     /// Returns whether this is a container or TTL node that is due for deletion.

@@ -1,5 +1,7 @@
 //! What this protocol supplies to a node and to the binary.
 
+use std::sync::Arc;
+
 use anyhow::Result;
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{Engine, quota::Content};
@@ -11,10 +13,11 @@ use meridian_frontend::{
     port, scope_problem,
 };
 use meridian_history::{Claim, protocol::Presentation};
-use meridian_keyspace::{KeyRange, KeyScope};
+use meridian_keyspace::{KeyRange, KeyScope, Record, SharedKeyspace};
 use meridian_runtime::{telemetry::Metric, tls};
 
 use crate::{
+    access,
     frontend::Config,
     import,
     metrics::METRICS,
@@ -118,6 +121,25 @@ impl Protocol for ZooKeeper {
         } else {
             None
         }
+    }
+
+    fn has_protected_data(&self, conf: &Conf, keys: &Arc<SharedKeyspace>) -> bool {
+        let settings = conf.protocol::<Settings>();
+        let sasl = settings.and_then(|settings| settings.sasl.as_ref());
+        let prefix = settings.map_or(PREFIX, |settings| &settings.prefix);
+        access::is_protected(keys, prefix, sasl.is_some_and(|sasl| sasl.required))
+    }
+
+    fn access_prefixes(&self, restored: &[Record]) -> Vec<String> {
+        access::trees(restored)
+    }
+
+    fn keep_access(&self, restored: &mut Vec<Record>, newest: &[Record]) -> bool {
+        let mut differs = false;
+        for prefix in access::trees(restored) {
+            differs |= access::keep_newest(&prefix, restored, newest);
+        }
+        differs
     }
 
     fn import(&self) -> Option<Command> {

@@ -120,6 +120,19 @@ impl Space for Znodes {
         Ok(node_item(&node.ok_or_else(invalid)?))
     }
 
+    /// A node that was deleted has no present ACL, so it returns with its former one.
+    fn keep_access(&self, edit: &mut Edit) -> bool {
+        let nodes = [&edit.before, &edit.after].map(|item| item.as_ref().and_then(past_node));
+        let [Some(present), Some(past)] = nodes else {
+            return false;
+        };
+        let Some(kept) = past.with_acl_of(present) else {
+            return false;
+        };
+        edit.after = Some(node_item(&kept));
+        true
+    }
+
     fn refusal(&self, edit: &Edit) -> Option<&'static str> {
         if edit.name == b"/zookeeper" || edit.name == b"/zookeeper/config" {
             return Some("belongs to ZooKeeper itself");

@@ -23,7 +23,7 @@ use meridian_runtime::unix_ms;
 use meridian_site::BucketAddress;
 use toml::{Table, Value};
 
-use super::{CERTIFICATE, Directory, ETCD_ROOT, RECORD};
+use super::{CERTIFICATE, CLIENT_CAS, Directory, ETCD_ROOT, RECORD};
 use crate::{
     default_route::default_address,
     etcd,
@@ -470,7 +470,7 @@ impl Directory {
         for table in with_tls {
             set(&format!("{table}.tls.cert"), file(CERTIFICATE));
             set(&format!("{table}.tls.key"), file(Self::NODE_KEY));
-            set(&format!("{table}.tls.client_ca"), file("clients-ca.crt"));
+            set(&format!("{table}.tls.client_ca"), file(CLIENT_CAS));
         }
         defaults
     }

@@ -5,15 +5,19 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use meridian_conf::{ClientAuth, Conf, ServerTls};
+use meridian_conf::{Conf, ServerTls};
+use meridian_runtime::tls::pem;
+use rcgen::SerialNumber;
 
+use super::clients::{checked_tls, trusted_cas, uses_record};
 use crate::{
     clients::DAY_MS,
     directory::{CERTIFICATE, Directory},
     disk::blocking,
     duties::Driver,
     etcd::{api::minor, files::DATA, find_etcd},
-    keys::split_certificates,
+    keys::{Key, split_certificates},
+    record::Record,
 };
 
 /// The file in a machine's directory that starts its member as plain etcd.
@@ -21,6 +25,9 @@ pub const PLAIN_ETCD_SCRIPT: &str = "run-etcd";
 
 /// The CAs of the clients of plain etcd.
 const CLIENT_CAS: &str = "etcd-clients-ca.crt";
+
+/// The revoked certificates of those clients.
+const CLIENT_CRL: &str = "etcd-clients.crl";
 
 /// Nothing renews the machine's certificate any more, so its last certificate is valid for this many days longer than usual.
 const CERTIFICATE_DAYS: i64 = 3_650;
@@ -38,7 +45,7 @@ pub(super) async fn prepare(driver: &Driver, conf: &Conf) -> Result<Option<Strin
         dir.write(CERTIFICATE, dir.certify(&local.get(), &local.me, issued)?)?;
 
         let mut words = vec![binary.path.display().to_string()];
-        words.extend(client_flags(dir, conf)?);
+        words.extend(client_flags(dir, conf, &local.get(), local.now())?);
         let data = launch.dir.join(launch.kind.name()).join(DATA);
         words.extend(launch.plain_arguments(minor(&binary.version).unwrap_or_default(), &data));
         let words: Vec<_> = words.iter().map(|word| quote(word)).collect();
@@ -55,7 +62,7 @@ pub(super) async fn prepare(driver: &Driver, conf: &Conf) -> Result<Option<Strin
 }
 
 /// Returns the flags for a client port like that of the gateway.
-fn client_flags(dir: &Directory, conf: &Conf) -> Result<Vec<String>> {
+fn client_flags(dir: &Directory, conf: &Conf, record: &Record, now: i64) -> Result<Vec<String>> {
     let gateway = conf.gateway.as_ref().context("it has no gateway")?;
     let etcd = gateway.etcd.as_ref().context("it serves no etcd clients")?;
     let scheme = if etcd.port.tls.is_some() {
@@ -75,16 +82,19 @@ fn client_flags(dir: &Directory, conf: &Conf) -> Result<Vec<String>> {
     };
     flags.push(format!("--cert-file={}", tls.identity.cert.display()));
     flags.push(format!("--key-file={}", tls.identity.key.display()));
-    // Configure a client CA only if certificates were required before. With a CA, etcd demands a certificate from every
-    // client, which would lock out the clients that have only a password.
-    let has_certificate_users = gateway.auth.client_cert_auth;
-    let needs_certificates = has_certificate_users || tls.client_auth == Some(ClientAuth::Required);
-    if needs_certificates && let Some(ca) = &tls.client_ca {
-        dir.write(CLIENT_CAS, trusted_clients(ca, tls)?)?;
+    if let Some(tls) = checked_tls(conf) {
+        dir.write(CLIENT_CAS, trusted_clients(dir, tls, record, now)?)?;
         let file = dir.path(CLIENT_CAS);
         flags.push(format!("--trusted-ca-file={}", file.display()));
-        if has_certificate_users {
+        if gateway.auth.client_cert_auth {
             flags.push("--client-cert-auth".to_owned());
+        }
+        if let Some(lists) = &tls.client_crl {
+            dir.write(CLIENT_CRL, merged_revocations(lists)?)?;
+            flags.push(format!(
+                "--client-crl-file={}",
+                dir.path(CLIENT_CRL).display()
+            ));
         }
     }
     Ok(flags)
@@ -92,13 +102,29 @@ fn client_flags(dir: &Directory, conf: &Conf) -> Result<Vec<String>> {
 
 /// Returns the clients' CAs, followed by etcd's own certificate. etcd serves JSON by calling itself with that certificate,
 /// so it must trust that certificate too.
-fn trusted_clients(ca: &Path, tls: &ServerTls) -> Result<String> {
+fn trusted_clients(dir: &Directory, tls: &ServerTls, record: &Record, now: i64) -> Result<String> {
     let read = |path: &Path| {
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
     };
+    let cas = match &tls.client_ca {
+        Some(ca) if !uses_record(dir, tls) => read(ca)?,
+        Some(_) | None => trusted_cas(record, now)?,
+    };
     let chain = read(&tls.identity.cert)?;
     let own = split_certificates(&chain).next().unwrap_or_default();
-    Ok(format!("{}\n{own}", read(ca)?))
+    Ok(format!("{cas}\n{own}"))
+}
+
+/// Returns one list with the serial numbers of all lists in a PEM file. etcd reads only one list, in DER.
+fn merged_revocations(file: &Path) -> Result<Vec<u8>> {
+    let mut serials = Vec::new();
+    for der in pem::revocation_lists(file)? {
+        let (_, list) = x509_parser::parse_x509_crl(&der)
+            .with_context(|| format!("{} has a malformed revocation list", file.display()))?;
+        let revoked = list.iter_revoked_certificates();
+        serials.extend(revoked.map(|entry| SerialNumber::from_slice(entry.raw_serial())));
+    }
+    Key::generate()?.revocation_list(serials.into_iter())
 }
 
 /// Makes `word` one word for the shell.

@@ -344,6 +344,34 @@ impl Record {
         self.rotate_root()
     }
 
+    /// Revokes a `token`, and removes the present and former gateways that have joined with it as stolen. The record's
+    /// version must be new.
+    ///
+    /// Machines with other roles stay, because their removal has to check what it does to a quorum.
+    pub(crate) fn remove_gateways_of(&mut self, token: &str) -> Result<()> {
+        let joined = (self.machines.iter().chain(&self.removed))
+            .filter(|machine| machine.token == token)
+            .collect::<Vec<_>>();
+        let is_known = !joined.is_empty()
+            || self.invitations.iter().any(|valid| valid.id() == token)
+            || self.revoked_tokens.iter().any(|revoked| revoked == token);
+        ensure!(
+            is_known && !token.is_empty(),
+            "--token: no token has this id. `{}` shows the valid ones",
+            Advice::TokenList
+        );
+        let gateways = joined
+            .iter()
+            .filter(|machine| machine.role == Role::Gateway);
+        let removal = |gateway: &&Machine| Removal {
+            key: gateway.key.clone(),
+            is_stolen: true,
+        };
+        let removals: Vec<_> = gateways.map(removal).collect();
+        self.revoke_tokens(&[token.to_owned()]);
+        self.remove(&removals, None, &[])
+    }
+
     /// Like [`Self::leave`], and also ends the access that a machine keeps when it only leaves. The record's version must be new.
     ///
     /// `home` is the newest epoch and its home. `running` has the hubs that are about to get this record.

@@ -58,6 +58,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
         HubRequest::Resume,
         HubRequest::Invite(vec![token]),
         HubRequest::RevokeToken(String::new()),
+        HubRequest::RemoveGatewaysOf(String::new()),
         HubRequest::Endorse(String::new()),
         HubRequest::SetClientCa(String::new()),
         HubRequest::Remove {

@@ -34,7 +34,7 @@ mod upkeep;
 pub use archiver::Archiver;
 pub use catalog::{Archive, Window};
 pub use format::TestRestore;
-pub use restore::{Plan, Target};
+pub use restore::{AUTH_BUMP, Plan, Target};
 pub use source::{Owner, Source};
 pub use status::{ArchiveStatus, format_time};
 pub use store::{ArchiveError, Store, fuzz};

@@ -9,7 +9,7 @@ use std::{
 };
 
 use meridian_home::cluster::Users;
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
 use meridian_standby::{bootstrap::Image, reserved::GUARD};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -29,7 +29,7 @@ use crate::{
 const ENDED_TTL_S: i64 = 60;
 
 /// Added to the auth revision, so that etcd rejects the JWTs that it issued after the restored revision.
-const AUTH_BUMP: u64 = 1_000_000;
+pub const AUTH_BUMP: u64 = 1_000_000;
 
 /// Added for the age of the archive's end, so that a second restore passes the cluster that the first has started.
 const BUMP_PER_MS: i64 = 100;
@@ -137,6 +137,45 @@ impl Archive {
                 result => return result.map(|(plan, image)| (Plan { end, ..plan }, image)),
             }
             attempts += 1;
+        }
+    }
+
+    /// Returns the newest revision that the archive can restore, and its keys under `prefixes`.
+    ///
+    /// If objects are damaged, that may be an earlier revision than the archive's end.
+    pub async fn newest_keys(&self, prefixes: &[String]) -> Result<(i64, Vec<Record>)> {
+        // One range, because the log is read once for each.
+        let start = prefixes.iter().min().map_or(&[][..], String::as_bytes);
+        let ends = prefixes
+            .iter()
+            .filter_map(|prefix| prefix_end(prefix.as_bytes()));
+        let range = KeyRange::from_wire(start, &ends.max().unwrap_or_default());
+        let mut damage = BTreeMap::new();
+        loop {
+            let runs = self.catalog(damage.clone()).await?.runs(u64::MAX);
+            let revision = windows(&runs).last().map_or(0, |window| window.last);
+            let Some(start) = find(&runs, revision) else {
+                return Ok((0, Vec::new()));
+            };
+            let mut records = Vec::new();
+            let mut keep = |record: Record| {
+                let has = |prefix: &String| record.key().starts_with(prefix.as_bytes());
+                if prefixes.iter().any(has) {
+                    records.push(record);
+                }
+                Ok::<_, ArchiveError>(())
+            };
+            let replay = self
+                .store
+                .replay(start, (&range, revision), &mut keep, &|| {});
+            match replay.await {
+                Err(ArchiveError::Damaged(name, problem)) if damage.len() < ATTEMPTS => {
+                    if damage.insert(name.clone(), problem).is_some() {
+                        return Err(ArchiveError::Damaged(name, problem));
+                    }
+                }
+                result => return result.map(|_ttls| (revision, records)),
+            }
         }
     }
 

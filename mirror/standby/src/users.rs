@@ -170,7 +170,7 @@ impl UserStore {
 }
 
 /// Returns the auth revision and the users in a snapshot. Nothing is written to disk.
-async fn download(cluster: &Cluster) -> Result<(u64, Users), UsersError> {
+pub async fn download(cluster: &Cluster) -> Result<(u64, Users), UsersError> {
     let mut parts = cluster.snapshot().await?;
     let mut pages = PagesWithoutKeys::default();
     while let Some(part) = parts.next().await? {

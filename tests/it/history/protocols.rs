@@ -29,14 +29,18 @@ use super::{run, take_back};
 const TOKEN: &str = "the-token-of-an-operator";
 
 /// A gateway with all protocols, an operator token and an audit log.
-struct Everything {
-    gateway: Gateway,
+pub(super) struct Everything {
+    pub(super) gateway: Gateway,
     consul: Consul,
     zookeeper: SocketAddr,
 }
 
 impl Everything {
-    async fn start(home: &Cluster, mut plan: GatewayPlan, login_lines: &str) -> Result<Self> {
+    pub(super) async fn start(
+        home: &Cluster,
+        mut plan: GatewayPlan,
+        login_lines: &str,
+    ) -> Result<Self> {
         let [zookeeper] = ports::free()?;
         let dir = home.dir().display();
         fs::write(home.dir().join("tokens"), TOKEN)?;
@@ -58,7 +62,7 @@ impl Everything {
         })
     }
 
-    async fn consul(&self, method: Method, path: &str, body: &str) -> Result<Value> {
+    pub(super) async fn consul(&self, method: Method, path: &str, body: &str) -> Result<Value> {
         let separator = if path.contains('?') { '&' } else { '?' };
         let response = self
             .consul
@@ -102,7 +106,7 @@ impl Everything {
             .context("no line")
     }
 
-    async fn zookeeper(&self, login: &'static str) -> Result<ZooKeeper> {
+    pub(super) async fn zookeeper(&self, login: &'static str) -> Result<ZooKeeper> {
         let request = ConnectRequest {
             timeout_ms: 30_000,
             ..ConnectRequest::default()
@@ -125,7 +129,7 @@ impl Everything {
 }
 
 /// Creates a node that only its creator may use.
-async fn create(client: &mut ZooKeeper, path: &str, flags: i32) -> Result<String> {
+pub(super) async fn create(client: &mut ZooKeeper, path: &str, flags: i32) -> Result<String> {
     let acl = vec![Acl {
         permissions: Acl::ALL,
         identity: Identity::new("auth", ""),

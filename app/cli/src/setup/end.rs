@@ -1,5 +1,7 @@
 //! `meridian leave --all`: ends the installation, and keeps the cluster of this machine's site as plain etcd (decision 0049).
 
+mod revoked;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -55,6 +57,9 @@ pub(crate) struct Options {
     /// Show the plan only; change nothing
     #[arg(long, conflicts_with = "yes")]
     pub(super) dry_run: bool,
+    /// With --all, give the clients new certificates if plain etcd could not tell theirs from revoked ones
+    #[arg(long, requires = "all")]
+    new_credentials: bool,
     /// Do not ask for confirmation. Only --all asks
     #[arg(long)]
     yes: bool,
@@ -101,6 +106,7 @@ pub(super) async fn run(
         let plan = Plan::new(dir, &admin, record, me.clone()).await?;
         check_room(&connect()?.cluster).await?;
         show_note(&plan.describe());
+        revoked::check(dir, spec, &plan.record, &me, options.new_credentials)?;
         if options.dry_run {
             return Ok(Exit::Success);
         }
@@ -125,6 +131,7 @@ pub(super) async fn run(
         ))?;
         dir.set_departure(&Departure::Ended)?;
     }
+    revoked::write_credentials(dir, spec)?;
     // In a container, this command may end with the node, so the result comes first.
     if dir.path(OUTCOME).exists() {
         let outcome = OUTCOME_FORMAT.decode::<Outcome>(dir.read(OUTCOME)?.as_bytes());
@@ -239,11 +246,6 @@ impl Plan {
         } else {
             "Clients then have no etcd until you start plain etcd, with the commands that this one prints."
         };
-        let has_revocations = !self.record.clients.revoked.is_empty()
-            || self.record.client_cas.iter().any(|ca| ca.is_closed);
-        if has_revocations && !self.me.is_external {
-            text += "\nPlain etcd accepts the certificates that you have revoked. Give it your own CA, or delete those clients' users.";
-        }
         if !self.silent.is_empty() {
             text += &format!(
                 "\nThese machines do not respond: {}. The command goes on without them. Disable their service before they return.",

@@ -1,8 +1,8 @@
 //! `meridian remove`: takes another machine out of the installation.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgAction, Args, builder::UnknownArgumentValueParser};
 use futures_util::future::join_all;
 use meridian_advice::Advice;
@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep};
 use super::{
     HUB_TIMEOUT,
     credentials::{operators_secrets, rotation_steps},
-    show_removed, wait_for_machines,
+    show_removed,
+    token::record_at_home,
+    wait_for_machines,
 };
 use crate::command::{report, show_note, show_warning};
 
@@ -29,8 +31,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[command(arg = former_flag())]
 pub(crate) struct Options {
     /// The machine
-    #[arg(value_name = "REGION/NAME")]
-    id: String,
+    #[arg(value_name = "REGION/NAME", required_unless_present = "token")]
+    id: Option<String>,
+    /// Revoke this leaked token, and remove all gateways that have joined with it
+    #[arg(long, value_name = "ID", requires = "stolen", conflicts_with_all = ["id", "former"])]
+    token: Option<String>,
     /// Also end everything that it has issued or known: tokens, client certificates, the root and the archive's key.
     /// A machine that is still listed is locked out even if no home works
     #[arg(long)]
@@ -50,7 +55,48 @@ fn former_flag() -> Arg {
 }
 
 pub(super) async fn run(dir: &Directory, options: &Options) -> Result<()> {
-    let id = options.id.as_str();
+    match (&options.id, &options.token) {
+        (Some(id), _) => remove_machine(dir, id, options).await,
+        (None, Some(token)) => remove_gateways_of(dir, token).await,
+        (None, None) => bail!("name a machine, or pass --token"),
+    }
+}
+
+async fn remove_gateways_of(dir: &Directory, token: &str) -> Result<()> {
+    let before = record_at_home(dir, HUB_TIMEOUT).await?;
+    let request = HubRequest::RemoveGatewaysOf(token.to_owned());
+    let reply = dir.call(&request, HUB_TIMEOUT).await?;
+    let record = reply.record.context("the site sent no record")?;
+    wait_for_machines(dir, &record, None).await?;
+    let joined = |machines: &[Machine], is_gateway: bool| -> Vec<String> {
+        let own = machines.iter().filter(|machine| {
+            machine.token == token && (machine.role == Role::Gateway) == is_gateway
+        });
+        own.map(|machine| machine.id().to_string()).collect()
+    };
+    let is_stolen_gateway = |old: &&Machine| old.token == token && old.role == Role::Gateway;
+    if let Some(old) = record.removed.iter().find(is_stolen_gateway) {
+        show_remaining_steps(dir, Role::Gateway, &old.region, &record).await;
+    }
+    let removed = joined(&before.machines, true);
+    let others = joined(&record.machines, false);
+    ensure!(
+        others.is_empty(),
+        "{token} is revoked, but these machines have joined with it and are no gateways: {}. Remove each one that is not \
+         yours by its name, with --stolen",
+        others.join(", ")
+    );
+    report(
+        &format!(
+            "Revoked {token}, and removed {} gateways. Join those that are yours again, with a new token.",
+            removed.len()
+        ),
+        json!({ "revoked": token, "removed": removed }),
+    );
+    Ok(())
+}
+
+async fn remove_machine(dir: &Directory, id: &str, options: &Options) -> Result<()> {
     let suspect = (!options.former).then_some(id);
     let request = HubRequest::Remove {
         id: id.to_owned(),
@@ -270,13 +316,20 @@ async fn show_remaining_steps(dir: &Directory, role: Role, region: &str, record:
             && machine.region == region
             && record.revoked_tokens.contains(&machine.token)
     };
-    let suspects = record.machines.iter().filter(may_be_thief);
-    let suspects: Vec<_> = suspects.map(|machine| machine.id().to_string()).collect();
-    if !suspects.is_empty() {
-        steps.push(format!(
+    let mut suspects = BTreeMap::<&str, Vec<String>>::new();
+    for machine in record.machines.iter().filter(may_be_thief) {
+        let of_token = suspects.entry(&machine.token).or_default();
+        of_token.push(machine.id().to_string());
+    }
+    for (token, machines) in suspects {
+        let mut step = format!(
             "These machines have joined with a token that it had: {}. Repeat this command for each one that is not yours.",
-            suspects.join(", ")
-        ));
+            machines.join(", ")
+        );
+        if role == Role::Gateway {
+            step += &format!(" `{}` removes all of them.", Advice::RemoveToken(&token));
+        }
+        steps.push(step);
     }
     let mut secrets = operators_secrets(dir).await;
     if record.is_rotating() && role != Role::Witness {

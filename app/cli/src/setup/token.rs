@@ -186,6 +186,10 @@ async fn revoke(dir: &Directory, id: &str) -> Result<()> {
             " The machines that have joined with it stay until you remove them: {}.",
             machines.join(", ")
         );
+        text += &format!(
+            "\nIf it has leaked, `{}` removes all its gateways.",
+            Advice::RemoveToken(&id)
+        );
     }
     report(&text, json!({ "revoked": id, "machines": machines }));
     Ok(())

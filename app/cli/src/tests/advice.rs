@@ -172,6 +172,7 @@ fn every_advised_command_is_accepted() {
         RemoveFormerStolen(machine),
         RemoveMachine(machine),
         RemoveStolen(machine),
+        RemoveToken(&"0123456789ab"),
         Restore,
         RestoreAllSites,
         Resume,

@@ -2,11 +2,6 @@
 //!
 //! Anyone who reaches the admin port gets here. Whatever this file does not allow is refused.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-};
-
 use meridian_catalog::catalog::Instance;
 use meridian_frontend::DeveloperLogin;
 use meridian_history::{
@@ -16,7 +11,6 @@ use meridian_history::{
 use meridian_home::cluster::{Access, Cluster, Credentials};
 use meridian_keyspace::KeyRange;
 use meridian_runtime::unescape;
-use tokio::sync::Mutex;
 
 use crate::status::Components;
 
@@ -168,6 +162,7 @@ impl Developer {
     /// Refuses what only operators may ask for, and a request for one key without the permission.
     pub(super) fn check(&self, request: &HistoryRequest) -> Result<(), Error> {
         let operations: &[Operation] = match &request.command {
+            Command::Undo(undo) if undo.access => return Err(for_operators("access")),
             Command::List { .. }
             | Command::Search { .. }
             | Command::Export
@@ -231,22 +226,6 @@ impl Permissions for Developer {
     }
 }
 
-/// One lock for each developer who has a request. The admin port's limit on requests bounds their number.
-#[derive(Default)]
-pub(super) struct UndoLocks(parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>);
-
-impl UndoLocks {
-    /// Returns the lock of the developer with this name.
-    pub(super) fn of(&self, name: String) -> Arc<Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let entry = locks.entry(name).or_default();
-        let lock = entry.upgrade().unwrap_or_default();
-        *entry = Arc::downgrade(&lock);
-        lock
-    }
-}
-
 fn denied(text: &str) -> Error {
     Error::Denied(text.to_owned())
 }
@@ -255,21 +234,4 @@ fn for_operators(field: &str) -> Error {
     Error::Denied(format!(
         "{field}: permission denied, because only operators may ask for this"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::UndoLocks;
-
-    #[test]
-    fn undo_delays_only_the_undos_of_the_same_developer() {
-        let locks = UndoLocks::default();
-        let try_undo = |name: &str| locks.of(name.to_owned()).try_lock_owned();
-        let running = try_undo("ann").unwrap();
-        assert!(try_undo("ann").is_err());
-        assert!(try_undo("bob").is_ok());
-        drop(running);
-        assert!(try_undo("ann").is_ok());
-        assert_eq!(locks.0.lock().len(), 1);
-    }
 }

@@ -56,6 +56,11 @@ pub trait Extension: Any + Debug + Send + Sync {
 
     /// Looks up the secret of a token, or for `None` the rights of a client without one.
     fn token(&self, secret: Option<&str>) -> Token;
+
+    /// Whether a token that is not a login may write a service by its name.
+    fn names_service(&self, _service: &str) -> bool {
+        false
+    }
 }
 
 /// All records of the replica, and the pending changes that are shown in their place.
@@ -117,6 +122,17 @@ impl CatalogIndex {
     pub fn token(&self, secret: Option<&str>) -> Token {
         let extension = self.extension.as_ref();
         extension.map_or(Token::NotNeeded, |extension| extension.token(secret))
+    }
+
+    /// Whether a service is one of the extension's protocol: its tokens name the service, or an agent of any region has
+    /// registered an instance. A token also keeps the name while no instance runs.
+    pub fn belongs_to_agents(&self, service: &str) -> bool {
+        let has_agent = |region: &RegionIndex| {
+            let (instances, _) = region.instances(service);
+            (instances.iter()).any(|instance| instance.service.record.announcement.is_none())
+        };
+        (self.extension.iter()).any(|extension| extension.names_service(service))
+            || self.regions.values().any(has_agent)
     }
 
     /// See [`Extension::last_grant`].

@@ -166,6 +166,21 @@ impl Rules {
         }
     }
 
+    /// Returns the names of the rules that grant exactly `access`, and whether each is a prefix rule.
+    pub(super) fn granting(
+        &self,
+        resource: Resource,
+        access: Access,
+    ) -> impl Iterator<Item = (&str, bool)> {
+        [(&self.exact, false), (&self.prefixes, true)]
+            .into_iter()
+            .flat_map(move |(rules, is_prefix)| {
+                let own = rules.get(&resource).into_iter().flatten();
+                own.filter(move |(_, granted)| **granted == access)
+                    .map(move |(name, _)| (name.as_str(), is_prefix))
+            })
+    }
+
     /// Returns the names of the rules under a prefix, and whether each is a prefix rule.
     pub(super) fn names_under<'a>(
         &'a self,

@@ -1,0 +1,114 @@
+//! Gives restored data the newest users, tokens and ACLs, so that nobody gets access back (decision 0058).
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use meridian_archive::{AUTH_BUMP, Archive, Plan};
+use meridian_home::cluster::{Cluster, Users};
+use meridian_keyspace::{KeyRange, Record, Revision};
+use meridian_node::PROTOCOLS;
+use meridian_standby::{bootstrap::Image, users::download};
+use tokio::time::timeout;
+
+use crate::command::show_warning;
+
+/// A restore must also work while the site's etcd does not.
+const SITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Takes the access rules from the newest revision that `archive` can restore.
+///
+/// With `is_branch`, the plan shows a history that the home has lost, and not the archive's end.
+pub(super) async fn keep_archived(
+    archive: &Archive,
+    is_branch: bool,
+    plan: &mut Plan,
+    image: &mut Image,
+) -> Result<()> {
+    let mut differs = false;
+    if let Some((auth_revision, users)) = plan.newest_users.take() {
+        replace_users(plan, image, auth_revision, users);
+        differs = true;
+    }
+    if plan.revision < newest_revision(plan) || is_branch {
+        let newest = archive.newest_keys(&prefixes(image)).await;
+        let (revision, records) = newest.context("cannot read the newest tokens and ACLs")?;
+        if revision < newest_revision(plan) && !is_branch {
+            plan.warnings.push(format!(
+                "the archive is damaged after revision {revision}, so it lacks any later changes of logins, tokens and ACLs"
+            ));
+        }
+        if revision >= plan.revision || is_branch {
+            differs |= replace_rules(plan, image, &records);
+        }
+    }
+    show_kept(differs);
+    Ok(())
+}
+
+/// Takes the access rules from the `site`'s own etcd, if it responds and is not behind the archive. An archive that has
+/// stalled lacks the latest revocations.
+pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Image) -> Result<()> {
+    let Ok(Ok(header)) = timeout(SITE_TIMEOUT, site.read_index()).await else {
+        return Ok(());
+    };
+    if header.revision.get() < newest_revision(plan) {
+        return Ok(());
+    }
+    let mut differs = false;
+    let (auth_revision, users) = download(site).await?;
+    if users.inventory.enabled && users != image.users {
+        let auth_revision = image.auth_revision.max(auth_revision + AUTH_BUMP);
+        replace_users(plan, image, auth_revision, users);
+        differs = true;
+    }
+    let records = read_keys(site, &prefixes(image), header.revision).await?;
+    differs |= replace_rules(plan, image, &records);
+    show_kept(differs);
+    Ok(())
+}
+
+async fn read_keys(site: &Cluster, prefixes: &[String], at: Revision) -> Result<Vec<Record>> {
+    let mut records = Vec::new();
+    for prefix in prefixes {
+        let mut scan = site.scan(&KeyRange::prefix(prefix.as_bytes()), at);
+        while let Some(page) = scan.next_page().await? {
+            records.extend(page);
+        }
+    }
+    Ok(records)
+}
+
+fn newest_revision(plan: &Plan) -> i64 {
+    plan.windows.last().map_or(0, |window| window.last)
+}
+
+fn prefixes(image: &Image) -> Vec<String> {
+    let of_each = (PROTOCOLS.iter()).map(|protocol| protocol.access_prefixes(&image.records));
+    of_each.flatten().collect()
+}
+
+fn replace_users(plan: &mut Plan, image: &mut Image, auth_revision: u64, users: Users) {
+    plan.users = users.inventory.users.len();
+    plan.lacks_users = false;
+    image.auth_revision = auth_revision;
+    image.users = users;
+}
+
+/// Returns whether any rule differed.
+fn replace_rules(plan: &mut Plan, image: &mut Image, newest: &[Record]) -> bool {
+    let mut differs = false;
+    for protocol in PROTOCOLS {
+        differs |= protocol.keep_access(&mut image.records, newest);
+    }
+    plan.keys = image.records.len();
+    differs
+}
+
+fn show_kept(differs: bool) {
+    if differs {
+        show_warning(
+            "authentication stays on, with the newest users, passwords, logins, tokens and ACLs. To restore those of that \
+             revision, add --old-users",
+        );
+    }
+}

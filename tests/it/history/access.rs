@@ -1,0 +1,91 @@
+//! An undo gives nobody access back, unless the operator asks for that.
+
+use anyhow::{Context, Result};
+use http::Method;
+use meridian_gateway_zookeeper::proto::{Acl, ClientRequest, Identity};
+use meridian_tests::{
+    cluster::Cluster, expect::same, gateway::GatewayPlan, release::Release, wait::poll,
+};
+
+use super::{
+    protocols::{Everything, create},
+    run,
+};
+
+const NO_AUTH: i32 = -102;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_keeps_a_narrowed_acl() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
+    let mut ann = all.zookeeper("ann:secret").await?;
+    create(&mut ann, "/a", 0).await?;
+    let good = home.connect(0)?.revision().await?;
+    let acl = vec![Acl {
+        permissions: Acl::ALL,
+        identity: Identity::new("ip", "10.0.0.1"),
+    }];
+    let (path, version) = ("/a".to_owned(), -1);
+    let data = Some("changed".into());
+    for request in [
+        ClientRequest::SetData {
+            path: path.clone(),
+            data,
+            version,
+        },
+        ClientRequest::SetAcl {
+            path: path.clone(),
+            acl,
+            version,
+        },
+    ] {
+        same("the error", ann.call(request).await?.header.error, 0)?;
+    }
+    let undo = format!("undo --zookeeper /a --to-revision {good} --yes");
+    for (flag, expected, error) in [
+        ("", "keep their present access rules", NO_AUTH),
+        ("", "see --include-access", NO_AUTH),
+        (" --include-access", "Changed 1", 0),
+    ] {
+        run(all.gateway.admin, &format!("{undo}{flag}"), 0, expected)?;
+        let read = ClientRequest::GetData {
+            path: path.clone(),
+            watch: false,
+        };
+        same(expected, ann.call(read).await?.header.error, error)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_keeps_a_token_deleted() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let mut plan = GatewayPlan::new(home.endpoints());
+    let setting = (
+        "MERIDIAN__GATEWAY__ACL__DEFAULT_POLICY".into(),
+        "deny".into(),
+    );
+    plan.env.push(setting);
+    let all = Everything::start(&home, plan, "").await?;
+    let token = all.consul(Method::PUT, "acl/token", "{}").await?;
+    let path = format!(
+        "acl/token/{}",
+        token["AccessorID"].as_str().context("no id")?
+    );
+    let good = home.connect(0)?.revision().await?;
+    all.consul(Method::DELETE, &path, "").await?;
+
+    let admin = all.gateway.admin;
+    let undo = format!(
+        "undo --prefix meridian/v1/catalog/acl/token/ --include-reserved --to-revision {good} --yes"
+    );
+    run(admin, &undo, 0, "see --include-access")?;
+    same(
+        "the token exists",
+        all.consul(Method::GET, &path, "").await.is_ok(),
+        false,
+    )?;
+    run(admin, &format!("{undo} --include-access"), 0, "Changed 1")?;
+    poll("the token is back", || all.consul(Method::GET, &path, "")).await?;
+    Ok(())
+}
