@@ -19,7 +19,7 @@ tables! {
         key_file: Option<PathBuf> = optional(file()),
         /// CA certificates (PEM) of the bucket's server, if it has a private CA.
         ca: Option<PathBuf> = optional(file()),
-        /// Allows a bucket without `key_file`.
+        /// Allows an archive without `key_file`. Anyone who can read its directory or bucket then gets all data.
         allow_unencrypted: bool = or(false, boolean()),
         /// How far back a restore can go.
         retention: Duration = or("7days", duration("10s", "10years")),
@@ -28,11 +28,11 @@ tables! {
 
 impl Archive {
     fn check(&self, section: &mut Section<'_>) {
-        if self.key_file.is_none() && !self.allow_unencrypted && !self.url.starts_with("file:") {
+        if self.key_file.is_none() && !self.allow_unencrypted {
             section.report(
                 "key_file",
-                "is missing, so the bucket would get all data unencrypted; create one with \
-                 `openssl rand -hex 32`, or set allow_unencrypted = true",
+                "is missing, so the archive would get all data unencrypted; create one with `openssl rand -hex 32`, \
+                 and use it with an empty archive. To continue an unencrypted archive, set allow_unencrypted = true",
             );
         }
     }

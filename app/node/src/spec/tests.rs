@@ -136,6 +136,18 @@ fn cluster_keys_are_validated() {
 }
 
 #[test]
+fn archive_needs_a_key_in_a_directory_as_in_a_bucket() {
+    check(
+        GATEWAY,
+        "archive",
+        "url = 'file:///backup', key_file = FILE
+        url = 'file:///backup', allow_unencrypted = true
+        url = 'file:///backup' => key_file: is missing
+        url = 's3://backup' => key_file: is missing",
+    );
+}
+
+#[test]
 fn gateway_and_admin_keys_are_validated() {
     check(GATEWAY, "gateway",
         "etcd = { listen = '0.0.0.0:1', advertise = 'https://a:1', tls = { cert = FILE, key = FILE } }
