@@ -105,7 +105,8 @@ async fn foreign_write_stops_the_mirror_permanently() -> Result<()> {
     let status = fixture.mirrors[0]
         .wait_for_state("diverged", STALL_TIMEOUT)
         .await?;
-    let first = format!("the first foreign revision is {foreign} (put \"foreign/0\")");
+    let first = format!("the first foreign revision is {foreign} (1 put, 0 deleted;");
+    ensure!(!format!("{status:?}").contains("foreign/0"), "{status:?}");
     let written = fixture.standby.revision().await?;
     let revisions = format!("matched the home at revision {caught_up}, but not at {written}");
     assert_reason(&status, &[&first])?;

@@ -52,7 +52,6 @@ use crate::{
 
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 1 << 20;
-const LOGGED_KEY_BYTES_MAX: usize = 512;
 
 /// How long a request waits for the home's revision to reach the replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -207,8 +206,7 @@ impl Keys {
             |event, outcome: &str| Entry::new(event, &author, (&action, outcome), [&key]).record();
         if writes {
             record(Event::Operator, "Started");
-            let key = &request.key[..request.key.floor_char_boundary(LOGGED_KEY_BYTES_MAX)];
-            tracing::info!(operator = ?author.user, ?key, "{verb} started");
+            tracing::info!(operator = ?author.user, "{verb} started");
         }
         let running = AUTHOR.scope(
             Some(author.clone()),

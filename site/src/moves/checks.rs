@@ -92,7 +92,8 @@ pub(crate) async fn switchover(
     report.add_check(format!(
         "{region}'s etcd has no alarm and is within its quota"
     ));
-    report.add_check(check_direct_writes(cx, record.base, allow_direct_writes).await?);
+    let direct_writes = check_direct_writes(cx, report, record.base, allow_direct_writes).await?;
+    report.add_check(direct_writes);
     if is_on_trial(cx.parts.config.is_managed, record.epoch) {
         report.add_check(format!(
             "after this first move, deleting Meridian no longer takes you back to {region}'s etcd. `{}` does", Advice::LeaveAll
@@ -226,7 +227,12 @@ async fn find_direct_writes(cx: &Context, base: i64) -> Vec<DirectWrite> {
     writes
 }
 
-async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Result<String, Refusal> {
+async fn check_direct_writes(
+    cx: &Context,
+    report: &mut Move,
+    base: i64,
+    is_allowed: bool,
+) -> Result<String, Refusal> {
     let writes = find_direct_writes(cx, base).await;
     let region = &cx.parts.config.region;
     let minutes = DIRECT_WRITE_WINDOW.as_secs() / 60;
@@ -242,12 +248,15 @@ async fn check_direct_writes(cx: &Context, base: i64, is_allowed: bool) -> Resul
             keys.push(key);
         }
     }
+    report.add_private_check(format!(
+        "warning: direct clients have written keys such as {}. The log omits these names",
+        keys.join(", ")
+    ));
     let found = format!(
         "clients write directly to {region}'s etcd: at least {} revisions in the last {minutes} minutes, the \
-         latest {} s ago, with keys such as {}",
+         latest {} s ago",
         writes.len(),
-        last.time.elapsed().as_secs(),
-        keys.join(", ")
+        last.time.elapsed().as_secs()
     );
     if cx.parts.config.lockout {
         Ok(format!(

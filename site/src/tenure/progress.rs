@@ -219,16 +219,29 @@ impl Move {
         self.step(MoveStep::Check, text);
     }
 
-    fn step(&mut self, step: MoveStep, text: impl Into<String>) {
-        let record = StepRecord {
+    /// Reports a detail of a check only to the operator's command. Unlike other lines it is not logged, so it may name keys.
+    pub(crate) fn add_private_check(&self, text: String) {
+        self.send(self.record(MoveStep::Check, text));
+    }
+
+    fn record(&self, step: MoveStep, text: String) -> StepRecord {
+        StepRecord {
             step,
-            text: text.into(),
+            text,
             elapsed_ms: millis_since(self.requested),
-        };
+        }
+    }
+
+    fn step(&mut self, step: MoveStep, text: impl Into<String>) {
+        let record = self.record(step, text.into());
         tracing::info!(id = %self.status.id, "move: {}", record.text);
         if step != MoveStep::Check && self.status.steps.len() < STEPS_MAX {
             self.status.steps.push(record.clone());
         }
+        self.send(record);
+    }
+
+    fn send(&self, record: StepRecord) {
         // The last slot is reserved for the outcome.
         if self.output.capacity() > 1 {
             let _ = self.output.try_send(MoveProgress::Step(record));

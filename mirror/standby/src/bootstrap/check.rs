@@ -43,7 +43,6 @@ const CONCURRENT_STANDBY_READS: usize = 8;
 
 /// The total size of the records that are being compared at once. Most samples fit, and so need only one round trip to the home.
 const COMPARED_BYTES_MAX: u32 = 6 << 20;
-const SHOWN_BYTES_MAX: usize = 48;
 
 /// A standby that has passed [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -221,7 +220,7 @@ async fn compare_keys(
         .try_for_each_concurrent(None, |(key, standby, reserved)| async move {
             let _reserved = reserved;
             let home = with_side(Side::Home, get_key(home, at, &key).await)?;
-            compare_records(&key, at, home, standby)
+            compare_records(at, home, standby)
         })
         .await
 }
@@ -235,8 +234,8 @@ async fn get_key(cluster: &Cluster, at: Revision, key: &[u8]) -> Result<Option<R
     Ok(cluster.range(read).await?.records.pop())
 }
 
+/// The error has neither the key nor its values, because the status and the log show it to people who may not read them.
 fn compare_records(
-    key: &[u8],
     at: Revision,
     home: Option<Record>,
     standby: Option<Record>,
@@ -245,8 +244,11 @@ fn compare_records(
         return Ok(());
     }
     let [home, standby] = [home, standby].map(|record| describe(record.as_ref()));
-    let key = key.escape_ascii();
-    let difference = format!("key \"{key}\" is {home} on the home and {standby} on the standby");
+    let difference = if home == standby {
+        format!("a key that is {home} has another value or lease on the standby")
+    } else {
+        format!("a key is {home} on the home and {standby} on the standby")
+    };
     Err(CheckError::Differs { at, difference })
 }
 
@@ -259,20 +261,9 @@ fn describe(record: Option<&Record>) -> String {
         return "absent".to_owned();
     };
     let fields = record.fields();
-    let value = &fields.value[..fields.value.len().min(SHOWN_BYTES_MAX)];
     format!(
-        "\"{}\"{} ({} bytes, create_revision {}, mod_revision {}, version {}, lease {:x})",
-        value.escape_ascii(),
-        if fields.value.len() > SHOWN_BYTES_MAX {
-            "…"
-        } else {
-            ""
-        },
-        fields.value.len(),
-        fields.create_revision,
-        fields.mod_revision,
-        fields.version,
-        fields.lease.get(),
+        "present (create_revision {}, mod_revision {}, version {})",
+        fields.create_revision, fields.mod_revision, fields.version,
     )
 }
 
@@ -452,9 +443,28 @@ fn middle(low: &[u8], high: Option<&[u8]>) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use meridian_keyspace::record::Fields;
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn difference_names_neither_the_key_nor_a_value() {
+        let record = |value: &[u8]| {
+            Some(Record::new(Fields {
+                key: b"secret-key",
+                value,
+                mod_revision: Revision::new(7),
+                ..Fields::default()
+            }))
+        };
+        for standby in [None, record(b"secret-too")] {
+            let compared = compare_records(Revision::new(9), record(b"secret-value"), standby);
+            let error = compared.unwrap_err().to_string();
+            assert!(error.contains("mod_revision 7"), "{error}");
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
 
     #[test]
     fn middle_key_is_as_short_as_possible() {

@@ -44,7 +44,6 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout of the key comparison during a switchover. A home that has paused for a switchover does not respond to it at all.
 const PAUSED_HOME_TIMEOUT: Duration = Duration::from_secs(2);
-const KEYS_SHOWN: usize = 8;
 
 /// Why a replay stopped or did not start, with a message for the operator.
 pub(super) enum Stop {
@@ -288,6 +287,7 @@ async fn has_same_commit(source: &Source, standby: &Cluster, at: Revision) -> Re
     )))
 }
 
+/// Names no key, because the status and the log show the text to people who may not read it.
 async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
     let search = async {
         let mut log = standby.follow(from, None).await?;
@@ -303,16 +303,12 @@ async fn describe_foreign_write(standby: &Cluster, from: Revision) -> String {
         Ok(Err(error)) => return format!("cannot read its history from revision {from}: {error}"),
         Ok(Ok(None)) | Err(_) => return format!("no foreign write found since revision {from}"),
     };
-    let describe = |r: &Record| {
-        let action = if r.is_tombstone() { "delete" } else { "put" };
-        format!("{action} \"{}\"", r.key().escape_ascii())
-    };
-    let mut writes: Vec<_> = records.iter().take(KEYS_SHOWN).map(describe).collect();
-    if records.len() > KEYS_SHOWN {
-        writes.push(format!("{} more", records.len() - KEYS_SHOWN));
-    }
-    let writes = writes.join(", ");
-    format!("the first foreign revision is {revision} ({writes})")
+    let deletes = records.iter().filter(|r| r.is_tombstone()).count();
+    let puts = records.len() - deletes;
+    format!(
+        "the first foreign revision is {revision} ({puts} put, {deletes} deleted; \
+         `etcdctl watch --prefix '' --rev {revision}` at the standby shows the keys)"
+    )
 }
 
 fn is_foreign(commit: &Commit) -> bool {

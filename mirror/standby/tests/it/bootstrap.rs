@@ -165,7 +165,10 @@ async fn standby_passes_the_check_until_it_differs() {
         std::assert_matches!(error().await, CheckError::Ahead { .. });
         home.put("/registry/pods/1", "original").await;
         let message = error().await.to_string();
-        assert!(message.contains("foreign") && message.contains("original"));
+        assert!(message.contains("has another value"), "{message}");
+        for private in ["pods", "foreign", "original"] {
+            assert!(!message.contains(private), "{message}");
+        }
         standby.put("extra", "v").await;
         home.put("/registry/pods/3", "v").await;
         std::assert_matches!(error().await, CheckError::Count { .. });

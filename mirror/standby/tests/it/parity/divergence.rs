@@ -41,8 +41,9 @@ async fn start_caught_up(seed: u64) -> (Pair, RunningMirror) {
 fn assert_reports(status: &MirrorStatus, foreign: Revision) {
     let reason = &status.reason;
     assert_eq!(status.state, State::Diverged, "{status:?}");
-    let foreign = format!("the first foreign revision is {foreign} (put \"foreign\")");
+    let foreign = format!("the first foreign revision is {foreign} (1 put, 0 deleted;");
     assert!(reason.contains(&foreign), "no {foreign:?} in: {reason}");
+    assert!(!reason.contains("\"foreign\""), "{reason}");
 }
 
 async fn assert_stopped(pair: &Pair, mirror: &RunningMirror, foreign: Revision) {
