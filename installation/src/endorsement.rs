@@ -19,7 +19,7 @@ use rcgen::{CertificateParams, Issuer, KeyIdMethod, KeyPair, SerialNumber, Signi
 use rustls::{
     RootCertStore,
     client::verify_server_cert_signed_by_trust_anchor,
-    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, UnixTime},
     server::ParsedCertificate,
 };
 use x509_parser::{
@@ -70,9 +70,9 @@ pub(crate) fn endorse(root: &PublicKey, host: &str, cert: &Path, key: &Path) -> 
 /// Whether two results of [`endorse`] differ only in their signature.
 pub(crate) fn has_same_issuer(first: &str, second: &str) -> bool {
     let contents = |chain: &str| {
-        let all = CertificateDer::pem_slice_iter(chain.as_bytes());
-        all.map(|der| Some(elements(&der.ok()?).ok()?.first()?.to_vec()))
-            .collect::<Vec<_>>()
+        let all = pem::parse_certificates(chain).ok()?;
+        let signed = |der: &CertificateDer<'_>| Some(elements(der).ok()?.first()?.to_vec());
+        Some(all.iter().map(signed).collect::<Vec<_>>())
     };
     contents(first) == contents(second)
 }
@@ -83,8 +83,8 @@ pub(crate) fn check(endorsement: &str, root: &PublicKey) -> Result<()> {
         endorsement.len() <= BYTES_MAX,
         "the chain has more than {BYTES_MAX} bytes. Use a CA that is closer to its root"
     );
-    for der in CertificateDer::pem_slice_iter(endorsement.as_bytes()) {
-        PublicKey::of_certificate(&der?)?;
+    for der in pem::parse_certificates(endorsement)? {
+        PublicKey::of_certificate(&der)?;
     }
     ensure!(
         PublicKey::of_pem(endorsement)? == *root,
@@ -124,7 +124,7 @@ fn verify(ca: &Key, host: &str, chain: &[CertificateDer<'static>]) -> Result<()>
     let mut names = vec![host, HUB_NAME];
     names.extend(placeholder.as_deref());
     let leaf = ca.certify_node(&Key::generate()?.public(), "region/name", &names, unix_ms())?;
-    let leaf = CertificateDer::from_pem_slice(leaf.as_bytes())?;
+    let leaf = pem::parse_certificate(&leaf)?;
     verify_server_cert_signed_by_trust_anchor(
         &ParsedCertificate::try_from(&leaf)?,
         &roots,
@@ -230,9 +230,7 @@ mod tests {
         let endorsement = endorse(&root.public(), "a.example.org", file.path(), file.path())?;
         assert!(!endorsement.contains("PRIVATE"));
         let chain = endorsement + &top.pem();
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
-            .flatten()
-            .collect();
+        let chain = pem::parse_certificates(chain)?;
         assert_eq!(chain.len(), 3);
         verify(&root, "a.example.org", &chain).unwrap();
         Ok(())

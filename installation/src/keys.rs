@@ -20,6 +20,7 @@ use aws_lc_rs::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 
 use meridian_link::prefix_uri;
+use meridian_runtime::tls::pem::{parse_certificate, parse_certificates};
 use meridian_runtime::{
     tls::{common_name, provider},
     unix_secs, unix_time,
@@ -37,7 +38,7 @@ use rustls::{
         aws_lc_rs::hpke::DH_KEM_P256_HKDF_SHA256_AES_256 as HPKE,
         hpke::{EncapsulatedSecret, Hpke, HpkePublicKey},
     },
-    pki_types::{CertificateDer, UnixTime, pem::PemObject},
+    pki_types::UnixTime,
     server::ParsedCertificate,
 };
 use serde::{Deserialize, Serialize};
@@ -98,7 +99,7 @@ impl PublicKey {
     }
 
     pub(crate) fn of_pem(certificate: &str) -> Result<Self> {
-        Self::of_certificate(&CertificateDer::from_pem_slice(certificate.as_bytes())?)
+        Self::of_certificate(&parse_certificate(certificate)?)
     }
 
     pub(crate) fn has_signed(&self, message: &[u8], signature: &str) -> bool {
@@ -159,7 +160,9 @@ impl Key {
 
     /// Parses what [`Self::to_pem`] has returned.
     pub fn from_pem(pem: &str) -> Result<Self> {
-        let pair = KeyPair::from_pem(pem)?;
+        // The library's error may quote the key.
+        let pair = (KeyPair::from_pem(pem).ok())
+            .context("it is not a private key in PEM. Restore the file, with its line breaks")?;
         ensure!(
             pair.is_compatible(&PKCS_ECDSA_P256_SHA256),
             "Meridian has not created this key. Move it away, or choose another --dir"
@@ -334,7 +337,7 @@ pub(crate) fn split_certificates(pem: &str) -> impl Iterator<Item = &str> {
 /// Whether `pem` is nothing but the certificate that [`Key::client_ca`] makes for `key`.
 pub(crate) fn is_client_ca(pem: &str, key: &PublicKey) -> bool {
     let name = key.ca_name("clients");
-    let subject = CertificateDer::from_pem_slice(pem.as_bytes())
+    let subject = parse_certificate(pem)
         .ok()
         .and_then(|der| common_name(&der));
     // In a port's CA file, lines that start with `# meridian: ` list revoked client certificates. A CA must not bring such lines
@@ -346,7 +349,7 @@ pub(crate) fn is_client_ca(pem: &str, key: &PublicKey) -> bool {
 
 /// Fails unless the CA `root` (PEM) has certified `key` as a hub's in `chain` (PEM). The certificate may have expired.
 pub(crate) fn check_hub(chain: &str, key: &PublicKey, root: &str) -> Result<()> {
-    let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    let chain = parse_certificates(chain)?;
     let (leaf, issuers) = chain.split_first().context("the chain is empty")?;
     ensure!(
         PublicKey::of_certificate(leaf)? == *key,
@@ -371,8 +374,7 @@ pub(crate) fn check_hub(chain: &str, key: &PublicKey, root: &str) -> Result<()> 
 /// Returns the common name of the issuer of each certificate in a PEM chain.
 pub(crate) fn issuer_names(chain: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for der in CertificateDer::pem_slice_iter(chain.as_bytes()) {
-        let der = der?;
+    for der in parse_certificates(chain)? {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
         names.push(
             parsed
@@ -388,7 +390,7 @@ pub(crate) fn issuer_names(chain: &str) -> Result<Vec<String>> {
 /// Fails if a node certificate (PEM) is unreadable, is not for `host`, or should be renewed at the Unix time `now_ms`.
 pub(crate) fn check_fresh(certificate: &str, host: &str, now_ms: i64) -> Result<()> {
     let now = now_ms / 1_000;
-    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).context("it is not PEM")?;
+    let der = parse_certificate(certificate).context("it is not PEM")?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
     verify_server_name(&ParsedCertificate::try_from(&der)?, &host.try_into()?)?;
     ensure!(
@@ -406,7 +408,7 @@ pub(crate) fn check_fresh(certificate: &str, host: &str, now_ms: i64) -> Result<
 
 /// Fails unless a node certificate (PEM) is restricted to exactly these `prefixes`.
 pub(crate) fn check_prefixes(certificate: &str, prefixes: &[String]) -> Result<()> {
-    let der = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+    let der = parse_certificate(certificate)?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
     let names = parsed
         .subject_alternative_name()?

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use futures_util::future::LocalBoxFuture;
 use meridian_admin::{client::NodeDir, printable::printable_lines};
 use meridian_node::NodeSpec;
-use meridian_runtime::{TaskGroup, log_queue, os};
+use meridian_runtime::{TaskGroup, log_queue, os, secrets::hide_secrets};
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -95,11 +95,25 @@ pub(crate) fn show_note(text: &str) {
 }
 
 pub(crate) fn show_warning(text: &str) {
-    write_to_stderr(&format!("warning: {}", printable_lines(text)));
+    write_to_stderr(&format!(
+        "warning: {}",
+        printable_lines(&hide_secrets(text))
+    ));
 }
 
 pub(crate) fn show_error(text: &str) {
-    write_to_stderr(&format!("error: {}", printable_lines(text)));
+    write_to_stderr(&format!("error: {}", printable_lines(&hide_secrets(text))));
+}
+
+/// Ends the process after a wrong command line, or with the help. The parser's message quotes the argument, which may be a secret.
+pub(crate) fn exit_with_usage(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let hidden = hide_secrets(&text);
+    if !error.use_stderr() || hidden == text {
+        error.exit()
+    }
+    write_to_stderr(&printable_lines(hidden.trim_end()));
+    std::process::exit(error.exit_code())
 }
 
 /// In a node, the text follows the queued lines of the log, and a blocked stderr cannot keep the process from ending.

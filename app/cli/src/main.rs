@@ -118,7 +118,7 @@ fn main() -> ExitCode {
         command,
         output,
         json,
-    } = Arguments::parse();
+    } = Arguments::try_parse().unwrap_or_else(|error| command::exit_with_usage(&error));
     command::set_format(if json { Format::Json } else { output });
     // Make new files private, including those of child processes such as etcdutl: snapshots, exports and
     // state files hold cluster data. Man pages are public.

@@ -9,6 +9,7 @@ use std::{
 use async_trait::async_trait;
 use meridian_runtime::{
     dns,
+    secrets::hide_secrets,
     tls::{self, Reloading, TlsError},
 };
 use object_store::{
@@ -215,12 +216,12 @@ pub fn connect(url: &str, ca: Option<PrivateCa>, retries: usize) -> Result<Arc<d
 /// Describes an error with its cause, which the library's message omits for a failed connection. `ca_setting` is how
 /// an operator names a private CA.
 pub fn explain(error: &Error, ca_setting: &str) -> String {
-    let mut text: String = error.to_string().chars().take(400).collect();
+    let mut text: String = hide_secrets(&error.to_string()).chars().take(400).collect();
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     let cause = causes.last().map(ToString::to_string).unwrap_or_default();
     if !error.to_string().contains(&cause) {
         text += ": ";
-        text.extend(cause.chars().take(400));
+        text.extend(hide_secrets(&cause).chars().take(400));
     }
     if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
         format!("{text}. Name the server's CA with {ca_setting}")
@@ -287,7 +288,8 @@ fn check_endpoint(endpoint: Option<String>) -> Result {
     };
     match endpoint {
         Some(text) if !text.parse().is_ok_and(is_valid) || url::Url::parse(&text).is_err() => Err(format!(
-            "the endpoint {text:?}, from the URL or the environment, must be https://HOST[:PORT] or http://HOST[:PORT]"
+            "the endpoint {:?}, from the URL or the environment, must be https://HOST[:PORT] or http://HOST[:PORT]",
+            hide_secrets(&text)
         ).into()),
         _ => Ok(()),
     }

@@ -18,6 +18,7 @@ pub mod limits;
 pub mod log_queue;
 pub mod os;
 pub mod reload;
+pub mod secrets;
 #[cfg(all(feature = "simulation", debug_assertions))]
 pub mod simulation;
 mod tasks;

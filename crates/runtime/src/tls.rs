@@ -20,7 +20,7 @@ use rustls::{
     client::{WantsClientCert, WebPkiServerVerifier},
     crypto::CryptoProvider,
 };
-use rustls_pki_types::{CertificateDer, pem::PemObject};
+use rustls_pki_types::CertificateDer;
 
 pub use advice::describe;
 use pem::SYSTEM_AUTHORITIES;
@@ -130,8 +130,7 @@ pub fn client_builder_from_pem(
     text: &str,
     more_authorities: &[CertificateDer<'_>],
 ) -> Option<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let certificates = certificates.ok()?;
+    let certificates = pem::parse_certificates(text).ok()?;
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(certificates.clone());
     (added > 0).then(|| trusting(roots, certificates, more_authorities))

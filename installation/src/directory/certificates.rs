@@ -7,8 +7,8 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use meridian_runtime::tls::fingerprint;
+use meridian_runtime::tls::pem::parse_certificate;
 use rcgen::PublicKeyData;
-use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{CERTIFICATE, Directory, ETCD_ROOT, FORMAT, ISSUERS, LINK_ROOTS};
 use crate::{
@@ -229,7 +229,7 @@ impl Directory {
             after: revoked.get(name).map_or(0, |last| last.time),
             pem: None,
         };
-        let id = fingerprint(&CertificateDer::from_pem_slice(pem.as_bytes())?);
+        let id = fingerprint(&parse_certificate(&pem)?);
         let clients = Clients {
             certificates: [(id.context("the certificate is malformed")?, entry)].into(),
             ..Clients::default()

@@ -25,7 +25,10 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use meridian_bucket::{PrivateCa, connect};
 use meridian_format::Format;
 use meridian_home::CallError;
-use meridian_runtime::tls::{Reloading, TlsError};
+use meridian_runtime::{
+    secrets::hide_secrets,
+    tls::{Reloading, TlsError},
+};
 use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
@@ -159,7 +162,9 @@ impl Store {
         let ca = ca.map(|file| PrivateCa::File(file.to_owned()));
         let objects = catch_unwind(|| connect(url, ca, RETRIES))
             .unwrap_or_else(|panic| Err(ArchiveError::from_panic(panic).into()))
-            .map_err(|error| ArchiveError::Invalid(format!("cannot use {url}: {error}")))?;
+            .map_err(|error| {
+                ArchiveError::Invalid(format!("cannot use {}: {error}", hide_secrets(url)))
+            })?;
         Ok(Self::new(url, objects, key))
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use meridian_installation::{Clients, Directory, HubRequest, Key};
+use meridian_runtime::tls::pem::parse_certificate;
 use meridian_runtime::{tls::fingerprint, unix_ms};
-use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
     api::{Api, Secret},
@@ -109,7 +109,7 @@ async fn issue(
 }
 
 fn id_of(pem: &str) -> Option<String> {
-    fingerprint(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)
+    fingerprint(&parse_certificate(pem).ok()?)
 }
 
 /// `id` is that of the certificate in the Secret.

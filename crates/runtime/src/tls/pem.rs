@@ -44,12 +44,44 @@ impl TlsError {
     }
 }
 
+/// Why a text is not usable PEM. Unlike the library's errors, it quotes nothing, because the text may contain a private key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Malformed(&'static str);
+
+impl From<pem::Error> for Malformed {
+    fn from(error: pem::Error) -> Self {
+        Self(match error {
+            pem::Error::IllegalSectionStart { .. } => {
+                "its BEGIN line is damaged, or its line breaks are lost"
+            }
+            pem::Error::MissingSectionEnd { .. } => {
+                "its END line is missing, or its line breaks are lost"
+            }
+            pem::Error::Base64Decode(_) => "a block is not valid Base64",
+            pem::Error::NoItemsFound => "it has no block of the expected kind",
+            _ => "it cannot be decoded",
+        })
+    }
+}
+
+/// Parses all certificates in a text.
+pub fn parse_certificates(
+    text: impl AsRef<[u8]>,
+) -> Result<Vec<CertificateDer<'static>>, Malformed> {
+    Ok(CertificateDer::pem_slice_iter(text.as_ref()).collect::<Result<_, _>>()?)
+}
+
+/// Parses the first certificate in a text.
+pub fn parse_certificate(text: &str) -> Result<CertificateDer<'static>, Malformed> {
+    Ok(CertificateDer::from_pem_slice(text.as_bytes())?)
+}
+
 /// Reads all certificates in a file. Fails if there are none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const REMEDY: &str = "use a PEM file with -----BEGIN CERTIFICATE----- blocks";
-    let text = read_file(path)?;
-    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    let chain = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
+    let parsed = parse_certificates(read_file(path)?);
+    let chain = parsed.map_err(|e| TlsError::new(path, malformed(e), REMEDY))?;
     if chain.is_empty() {
         return Err(TlsError::new(path, "contains no certificate", REMEDY));
     }
@@ -73,7 +105,7 @@ pub fn revocation_lists(
     const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
     let text = read_file(path)?;
     let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(&e), REMEDY))?;
+    let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(e.into()), REMEDY))?;
     if lists.is_empty() {
         return Err(TlsError::new(path, "contains no revocation list", REMEDY));
     }
@@ -94,11 +126,11 @@ pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
             TlsError::new(path, "the private key is encrypted", remedy)
         }
         pem::Error::NoItemsFound => TlsError::new(path, "contains no private key", REMEDY),
-        other => TlsError::new(path, malformed(&other), REMEDY),
+        other => TlsError::new(path, malformed(other.into()), REMEDY),
     })
 }
 
-fn malformed(error: &pem::Error) -> String {
+fn malformed(error: Malformed) -> String {
     format!("is not well-formed PEM ({error})")
 }
 
