@@ -40,7 +40,7 @@ const COMMAND_END_TIME: Duration = Duration::from_secs(3);
 Examples:
   meridian run
   # The same command for all machines of a site, also after the loss of a disk
-  MERIDIAN_TOKEN=site:eu:... meridian run --hub hubs.us.example.org
+  MERIDIAN_TOKEN=$(cat token.txt) meridian run --hub hubs.us.example.org
 
 Environment variables override any key, as in MERIDIAN__GATEWAY__ETCD__LISTEN=127.0.0.1:2379. \
 MERIDIAN_LOG overrides the log level.

@@ -457,7 +457,7 @@ impl Problem {
                 &format!(
                     "the installation has dropped this gateway, and it cannot join again: {reason}"
                 ),
-                &format!("Then run `{}` here.", Advice::JoinWithToken),
+                &format!("Then run `{}` here, and paste the token.", Advice::Join),
             ),
             DuplicateName {
                 machine,

@@ -113,9 +113,7 @@ fn dropped_gateway_needs_a_valid_token_and_gets_its_prefixes() -> Result<()> {
         sleep(GONE_AFTER + secs(120)).await;
         ensure!(listed_gateways(&world.lock())? == [kept]);
         let driver = world.lock().driver(dropped).unwrap();
-        ensure!(
-            meridian_problems::Problem::join(&driver.problems()).contains("`meridian join TOKEN`")
-        );
+        ensure!(meridian_problems::Problem::join(&driver.problems()).contains("`meridian join`"));
 
         invite(world, 2, "b/").await?;
         driver.local.dir.keep_token(&[2])?;

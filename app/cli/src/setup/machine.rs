@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use crate::{
     command::{Signals, become_owner, block_on, report, show_note, show_warning},
-    setup::{archive, name, service, wait_for_machines},
+    setup::{archive, name, service, token, wait_for_machines},
 };
 
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,8 +104,8 @@ impl Init {
 #[derive(Args)]
 #[group(skip)]
 pub(crate) struct Join {
-    /// A token from `meridian token`, or - to read it from standard input
-    #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true)]
+    /// A token from `meridian token`, or - to read it from standard input. Other users of the machine can read an argument
+    #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true, default_value = "-")]
     token: String,
     #[command(flatten)]
     hubs: Hubs,
@@ -402,7 +402,7 @@ pub(super) fn join(
     become_owner: impl Fn() -> Result<()>,
 ) -> Result<()> {
     let token: Token = match join.token.as_str() {
-        "-" => std::io::read_to_string(std::io::stdin())?.parse()?,
+        "-" => token::read_from_stdin()?,
         text => text.parse()?,
     };
     let token = join.hubs.add_to(token);

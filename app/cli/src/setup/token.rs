@@ -1,8 +1,11 @@
-//! `meridian token`: creates, lists and revokes tokens.
+//! `meridian token`: creates, lists and revokes tokens. Also reads back what it has printed.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    io::{self, IsTerminal},
+    time::{Duration, UNIX_EPOCH},
+};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser};
 use meridian_admin::printable::printable_line;
 use meridian_advice::Advice;
@@ -10,7 +13,7 @@ use meridian_installation::{Directory, Grant, HubRequest, Invitation, Record, Ro
 use serde_json::{Value, json};
 
 use super::{HUB_TIMEOUT, name};
-use crate::command::report;
+use crate::command::{report, show_note};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(3_600);
 
@@ -25,6 +28,7 @@ const DATE_MAX: i64 = 253_402_300_799_000;
     after_help = "\
 Examples:
   meridian token --site eu --witness ap
+  meridian token --site eu | ssh eu-1 sudo meridian join
   # For autoscaled gateways behind a load balancer
   meridian token --gateway sa --reusable --host etcd.sa.example.org"
 )]
@@ -74,7 +78,7 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
     );
     let (record, me) = dir.record()?;
     let mut text = format!(
-        "# Run each command on {}{}. Keep the tokens secret.",
+        "# Each token admits {}{}. Run `{}` there, and paste the token. Keep it secret.",
         if options.reusable {
             "any number of new machines"
         } else {
@@ -83,7 +87,8 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
         ttl.map_or(String::new(), |ttl| format!(
             " within {}",
             humantime::format_duration(ttl)
-        ))
+        )),
+        Advice::Join
     );
     ensure!(
         options.host.is_empty()
@@ -114,7 +119,7 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
             if ttl.is_none() {
                 invitation.expires = Invitation::NEVER;
             }
-            text += &format!("\nmeridian join {token}");
+            text += &format!("\n{token}");
             let mut described = describe(&invitation);
             described["token"] = token.to_string().into();
             tokens.push(described);
@@ -128,6 +133,35 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
         json!({ "tokens": tokens, "ttl_seconds": ttl.map(|ttl| ttl.as_secs()) }),
     );
     Ok(())
+}
+
+/// Reads a token that the operator pastes, or all output of `meridian token` from a pipe or a file.
+pub(super) fn read_from_stdin() -> Result<Token> {
+    let is_terminal = io::stdin().is_terminal();
+    if is_terminal {
+        show_note("Paste the token:");
+    }
+    let mut found = Vec::new();
+    for line in io::stdin().lines() {
+        let line = line.context("cannot read the token from standard input")?;
+        if !line.trim().is_empty() && !line.starts_with('#') {
+            found.push(line);
+            if is_terminal {
+                break;
+            }
+        }
+    }
+    match &found[..] {
+        [token] => token.parse(),
+        [] => bail!(
+            "standard input has no token. Create one with `{}`, and pass it there or in MERIDIAN_TOKEN",
+            Advice::Token
+        ),
+        [..] => bail!(
+            "standard input has {} lines. Pass only this machine's token, on one line",
+            found.len()
+        ),
+    }
 }
 
 async fn list(dir: &Directory) -> Result<()> {

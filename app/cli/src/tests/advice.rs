@@ -152,7 +152,6 @@ fn every_advised_command_is_accepted() {
         History,
         Init,
         Join,
-        JoinWithToken,
         Leave,
         LeaveAll,
         LoginsDelete(name),
