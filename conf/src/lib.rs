@@ -19,6 +19,7 @@ mod listener;
 mod local_reads;
 mod mirror;
 mod node;
+mod protection;
 mod protocol;
 mod quota;
 mod scope;
@@ -38,7 +39,10 @@ pub use link::*;
 pub use listener::*;
 pub use local_reads::LocalReads;
 use meridian_runtime::address;
-pub use meridian_runtime::address::{AddressError, Endpoint, HostPort, Scheme};
+pub use meridian_runtime::{
+    address::{AddressError, Endpoint, HostPort, Scheme},
+    secrets::HIDDEN,
+};
 pub use mirror::*;
 pub use node::*;
 pub use protocol::{
@@ -48,4 +52,4 @@ pub use quota::Quota;
 pub use scope::{Scope, is_within};
 pub use section::{Key, Read, Section, defaults};
 pub use setting::{Setting, flatten, insert, overrides};
-pub use values::{HIDDEN, Kind, Secret, check_name};
+pub use values::{Kind, Secret, check_name};

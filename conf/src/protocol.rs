@@ -67,6 +67,8 @@ pub struct ProtocolTable {
     pub advertise_key: Option<&'static str>,
     /// The keys that do not have [`Scope::Region`].
     pub scopes: &'static [(&'static str, Scope)],
+    /// Its own keys and tables that restrict clients. They end only when an operator names them.
+    pub protections: &'static [&'static str],
     /// The keys and tables that it no longer has, each with the full name that replaces it. They are refused with that name.
     pub renamed: &'static [(&'static str, &'static str)],
     /// Whether a gateway with this table serves etcd clients only if it also has `[gateway.etcd]`.
@@ -94,6 +96,7 @@ impl ProtocolTable {
             listen_key: "listen",
             advertise_key: None,
             scopes: &[],
+            protections: &[],
             renamed: &[],
             replaces_etcd: false,
             read,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use meridian_runtime::secrets::hide_secrets;
 use toml::{Table, Value};
 
 use crate::{
@@ -202,7 +203,7 @@ impl<'r> Section<'r> {
     /// Reports a problem. `message` has the form "problem; fix".
     pub fn report(&mut self, key: &str, message: impl AsRef<str>) {
         let path = self.path(key);
-        let mut line = format!("{path}: {}", message.as_ref());
+        let mut line = format!("{path}: {}", hide_secrets(message.as_ref()));
         let prefix = format!("{}.", path.split('[').next().unwrap_or(&path));
         let mut overrides = self.reader.overrides.iter();
         if let Some((_, variable)) =

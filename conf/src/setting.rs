@@ -8,12 +8,14 @@ use crate::{
     address::is_word,
     input::LoadError,
     node::{documented, read_file, read_root},
+    protection::is_protection,
     protocol::{renamed_key, renamed_to, scope_of},
     scope::{Scope, is_within},
     section::{Reader, suggest},
-    values::{HIDDEN, Kind},
+    values::Kind,
 };
 use meridian_advice::Advice;
+use meridian_runtime::secrets::{HIDDEN, hide_secrets};
 
 /// A quota's keys are listed under `quotas.NAME`.
 static ALL: LazyLock<BTreeMap<String, Setting>> = LazyLock::new(|| {
@@ -69,7 +71,12 @@ impl Setting {
                 }
             }
         };
-        Err(format!("{key}: {problem}"))
+        // What does not look like a key may be a misplaced secret.
+        let is_shown = key.len() <= 128 && is_word(key, "._-/");
+        Err(format!(
+            "{}: {problem}",
+            if is_shown { key } else { HIDDEN }
+        ))
     }
 
     /// Returns all settings, ordered by key.
@@ -88,6 +95,14 @@ impl Setting {
         }
     }
 
+    /// Whether `key` protects something with this `value`, so that it may be unset only by its name.
+    pub fn protects(key: &str, value: &Value) -> bool {
+        let default = Self::find(key)
+            .ok()
+            .and_then(|known| known.default.as_ref());
+        is_protection(key, value, default)
+    }
+
     /// Converts the text on a command line. A list has commas between its entries, or TOML's syntax.
     pub fn parse(&self, text: &str) -> Value {
         match text.parse() {
@@ -95,6 +110,18 @@ impl Setting {
             _ if self.is_list => text.split(',').map(str::trim).collect::<Vec<_>>().into(),
             Ok(value) if self.kind == Kind::Literal => value,
             _ => text.into(),
+        }
+    }
+
+    /// Converts the text of a file, which has one value on each line. Returns `None` if it has none, or too many.
+    pub fn parse_lines(&self, text: &str) -> Option<Value> {
+        let lines = text.lines().map(str::trim);
+        let values: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
+        match values[..] {
+            [] => None,
+            _ if self.is_list => Some(values.into()),
+            [single] => Some(single.into()),
+            _ => None,
         }
     }
 
@@ -131,8 +158,8 @@ impl Setting {
     pub fn display(&self, value: &Value) -> String {
         match value {
             _ if self.kind == Kind::Secret => HIDDEN.to_owned(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
+            Value::String(text) => hide_secrets(text),
+            other => hide_secrets(&other.to_string()),
         }
     }
 }

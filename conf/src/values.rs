@@ -3,6 +3,7 @@
 use std::{
     fmt,
     fs::File,
+    io,
     net::SocketAddr,
     ops::RangeInclusive,
     path::{Path, PathBuf},
@@ -13,12 +14,10 @@ use toml::Value;
 
 use crate::address::{Endpoint, HostPort, is_word};
 use meridian_advice::Advice;
+use meridian_runtime::secrets::HIDDEN;
 
 const NAME: &str =
     "1 to 63 letters, digits, dots, dashes or underscores, starting with a letter or digit";
-
-/// What is shown in place of a secret.
-pub const HIDDEN: &str = "<hidden>";
 
 /// What a value is, as far as `meridian config` has to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,14 +255,30 @@ pub fn path() -> Parser<PathBuf> {
 /// A file that can be read. An installation copies it to its machines.
 pub fn file() -> Parser<PathBuf> {
     Parser::new("the path of a readable file", |raw| {
+        let (dir, name) = (raw.dir, raw.text()?.to_owned());
         let path = resolve(raw)?;
         match File::open(&path).and_then(|file| file.metadata()) {
             Ok(metadata) if metadata.is_file() => Ok(path),
             Ok(_) => Err(format!("{} is not a file", path.display())),
-            Err(error) => Err(format!("{} cannot be read ({error})", path.display())),
+            Err(error) => Err(unreadable(dir, &name, &error)),
         }
     })
     .of_kind(Kind::File)
+}
+
+/// Says why the file `name`, which is relative to `dir`, cannot be read.
+///
+/// People put a password or a key in the place of its file's name. So this quotes only what looks like a path.
+pub fn unreadable(dir: &Path, name: &str, error: &io::Error) -> String {
+    let path = dir.join(name);
+    let is_extension = |end: &str| end.len() <= 6 && end.bytes().all(|c| c.is_ascii_lowercase());
+    let has_extension = (name.rsplit_once('.')).is_some_and(|(_, end)| is_extension(end));
+    let is_path = is_word(name, "/._-") && (name.starts_with(['/', '.']) || has_extension);
+    if is_path || path.exists() {
+        format!("{} cannot be read ({error})", path.display())
+    } else {
+        format!("the file that it names cannot be read ({error})")
+    }
 }
 
 fn resolve(raw: RawValue<'_>) -> Result<PathBuf, String> {

@@ -13,6 +13,7 @@ pub(crate) mod applied;
 pub(crate) mod arbiter;
 pub(crate) mod format;
 pub(crate) mod progress;
+mod protections;
 mod secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,8 +88,11 @@ pub struct Edit {
     /// New values by name. The value of a file is its contents in Base64.
     pub set: BTreeMap<String, Value>,
     /// The names of the keys or tables to remove, unless `set` has them. `REGION/` stands for all settings of a region. An
-    /// empty name stands for all settings except the options of `meridian init`.
+    /// empty name stands for all settings except the options of `meridian init`. Those two forms name no protection.
     pub unset: Vec<String>,
+    /// Further keys to remove, which the operator has not named. The change is refused if that would end a protection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// How one setting has changed. Secrets are hidden.
@@ -171,12 +175,18 @@ impl Edit {
             .map_err(Error::msg)
     }
 
+    /// Whether the operator has named the setting for removal, or a table that contains it.
+    fn names(&self, name: &str) -> bool {
+        let mut paths = self.unset.iter();
+        paths.any(|path| !split_name(path).1.is_empty() && is_within(name, path))
+    }
+
     fn removes(&self, name: &str, entry: &Entry) -> bool {
-        let matches = |pattern: &String| match split_name(pattern).1 {
-            "" => name.starts_with(pattern) && entry.version > 0 && !is_within(name, SECRETS),
-            _ => is_within(name, pattern),
-        };
-        !self.set.contains_key(name) && self.unset.iter().any(matches)
+        let replaces = |scope: &String| split_name(scope).1.is_empty() && name.starts_with(scope);
+        let is_replaced =
+            entry.version > 0 && !is_within(name, SECRETS) && self.unset.iter().any(replaces);
+        let is_omitted = !is_within(name, SECRETS) && self.omitted.iter().any(|key| key == name);
+        !self.set.contains_key(name) && (self.names(name) || is_replaced || is_omitted)
     }
 }
 
@@ -314,7 +324,10 @@ impl SharedSettings {
             edit.set.is_empty() || serde_json::to_vec(&[&*self, &later])?.len() <= BYTES_MAX,
             "the settings would take more than 1 MiB. Unset some first"
         );
-        self.merge(&later, now);
+        let mut new = self.clone();
+        new.merge(&later, now);
+        new.check_protections(self.present(), edit)?;
+        *self = new;
         Ok(differences)
     }
 

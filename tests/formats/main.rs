@@ -117,7 +117,7 @@ async fn lost_settings_are_replaced_only_as_a_whole() -> Result<()> {
     machines
         .run(
             "us",
-            "config set quotas.team.prefix=team/ quotas.team.keys=7",
+            "config set quotas.team.prefix=team/ quotas.team.keys=7 audit.file=audit.log",
         )
         .await?;
     machines.start("us")?;
@@ -129,6 +129,11 @@ async fn lost_settings_are_replaced_only_as_a_whole() -> Result<()> {
         ensure!(error.to_string().contains("config apply FILE"), "{error}");
     }
     let settings = "[quotas.team]\nprefix = 'team/'\nkeys = 8";
+    fs::write(machines.dir().join("all.toml"), settings)?;
+    let applied = machines.run("us", "config apply all.toml").await;
+    let error = applied.err().context("the audit log has ended")?;
+    ensure!(error.to_string().contains("omit audit.file"), "{error}");
+    let settings = format!("unset = ['audit']\n{settings}");
     fs::write(machines.dir().join("all.toml"), settings)?;
     machines.run("us", "config apply all.toml").await?;
     machines.start("us")?;

@@ -67,7 +67,7 @@ sudo_on_machine() {
     case "$1 $2" in
     'meridian token') "$@" | grep -o '[a-z]*:[a-z]*:.*' >>tokens ;;
     'meridian join')
-        meridian join "$(head -n 1 tokens)" --name "$machine" --address "${address[$machine]}" || return
+        head -n 1 tokens | meridian join --name "$machine" --address "${address[$machine]}" || return
         sed -i 1d tokens
         ;;
     'meridian init') "$@" --name "$machine" --address "${address[$machine]}" ;;
@@ -670,7 +670,7 @@ settings() {
     local writer=$!
 
     echo "$SECONDS s: the guide's file is rolled out"
-    sed -n '/^```toml/,/^```$/{/```/d;s#/mnt#'"$PWD"'#;p}' "$docs/settings.md" >settings.toml
+    sed -n '/^```toml/,/^```$/{/^```$/q;/```/d;s#/mnt#'"$PWD"'#;p}' "$docs/settings.md" >settings.toml
     printf '[etcd]\nflags = ["--bcrypt-cost=4"]\n' >>settings.toml
     on eu-1; page settings.md
     touch stop; wait $writer
@@ -681,7 +681,13 @@ settings() {
     prints 'team: 0 of 1000 keys' meridian status --details
     cmp {us,eu}-1/archive.key
     meridian config show --json >shown
-    lacks change-this-token ap-1 {us,eu}-1/etcd ./*.log shown
+    lacks "$(<tokens.txt)" ap-1 {us,eu}-1/etcd ./*.log shown
+
+    echo "$SECONDS s: a file ends only the protections that it names"
+    sed '/^\[audit/,/^$/d' settings.toml >partial.toml
+    refuses 'unset = ["audit.file"]' meridian config apply partial.toml
+    sed -i '1i unset = ["audit"]' partial.toml
+    prints 'audit.file: audit.log -> (not set)' meridian config apply partial.toml --dry-run
 
     echo "$SECONDS s: wrong values change nothing, and a witness can change none"
     refuses 'did you mean quotas.team.keys' meridian config set quotas.team.keyz=1
@@ -704,7 +710,7 @@ settings() {
     export ETCDCTL_USER=root:secret
     eventually refuses 'lock them out' etcdctl user delete meridian:hub
     put_in_consul() {
-        printf 'PUT /v1/kv/key HTTP/1.0\r\nHost: localhost\r\nX-Consul-Token: change-this-token\r\n\r\n' |
+        printf 'PUT /v1/kv/key HTTP/1.0\r\nHost: localhost\r\nX-Consul-Token: %s\r\n\r\n' "$(<tokens.txt)" |
             openssl s_client -quiet -ignore_unexpected_eof -cert app/client.crt -key app/client.key "${address[eu-1]}:8500"
     }
     eventually prints '200 OK' put_in_consul

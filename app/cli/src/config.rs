@@ -1,27 +1,23 @@
 //! `meridian config`: shows and changes the settings of an installation, and checks configuration files.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::Read,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+pub(crate) mod input;
+
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Error, Result, bail, ensure};
-use base64::{Engine, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use meridian_admin::client::DEFAULT_DIR;
 use meridian_advice::Advice;
-use meridian_conf::{Kind, Setting, flatten};
+use meridian_conf::Setting;
 use meridian_installation::{
     Directory, Edit, Editor, HubRequest, REQUEST_BYTES_MAX, RESTART_TIMEOUT, Refusal,
     RolloutProgress, SettingsRequest, Summary, split_name,
 };
 use meridian_node::ConfiguredNode;
 use tokio::time::{Instant, sleep};
-use toml::{Table, Value};
+use toml::Table;
 
+use self::input::{name_of, parse_values, read_file};
 use crate::{
     command::{
         Exit, become_owner, block_on, report, show_error, show_note, show_warning, with_config,
@@ -40,12 +36,18 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 const SET_EXAMPLES: &str = "\
 Separate the entries of a list with commas. A file that a setting names is copied to the machines that need it. \
+To keep a secret out of the command line, write KEY.file=FILE. The file has one value on each line. \
 If a change needs a restart, the nodes restart one at a time, and the command waits for them.
 
 Examples:
   meridian config set quotas.team.prefix=team/ quotas.team.keys=1000
+  meridian config set gateway.acl.default_token.file=token.txt
   # Serve ZooKeeper clients on the address of each machine in eu
   meridian config set --region eu gateway.zookeeper.listen=:2181";
+
+const APPLY_NOTES: &str = "\
+Settings that the file lacks are unset. If that would end a protection, such as the archive's retention, the audit log or ACLs, \
+the command changes nothing. To end a protection, name it at the top of the file, as in unset = [\"audit\"].";
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -74,7 +76,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Replace the settings with those in a file. Settings that it lacks are unset
+    /// Replace the settings with those in a file
+    #[command(after_help = APPLY_NOTES)]
     Apply {
         /// A TOML file. The settings of one region go under regions.NAME
         file: PathBuf,
@@ -110,9 +113,10 @@ pub(crate) struct ChangeOptions {
 pub(crate) fn execute(command: Command) -> Result<Exit> {
     match command {
         Command::Show { target, defaults } => show(&target, defaults),
-        Command::Set { values, options } => {
-            change(parse_values(&values, &options.target), &options)
-        }
+        Command::Set { values, options } => change(
+            parse_values(&values, options.target.region.as_deref()),
+            &options,
+        ),
         Command::Unset { keys, options } => {
             let unset = keys
                 .iter()
@@ -126,7 +130,9 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
                 &options,
             )
         }
-        Command::Apply { file, options } => change(read_file(&file, &options.target), &options),
+        Command::Apply { file, options } => {
+            change(read_file(&file, options.target.region.as_deref()), &options)
+        }
         Command::Check { file } => with_config(&file, async |spec, _| {
             if let Some(dir) = meridian_conf::installation_of(&file) {
                 Directory::new(&dir)?.check_stored()?;
@@ -136,93 +142,6 @@ pub(crate) fn execute(command: Command) -> Result<Exit> {
             Ok(Exit::Success)
         }),
     }
-}
-
-fn name_of(region: Option<&str>, key: &str) -> String {
-    region.map_or(key.to_owned(), |region| format!("{region}/{key}"))
-}
-
-fn parse_values(words: &[String], target: &Target) -> Result<Edit> {
-    let mut edit = Edit::default();
-    for word in words {
-        let (key, text) = word
-            .split_once('=')
-            .context("write each setting as KEY=VALUE, without spaces around the =")?;
-        let value = Setting::find(key).map_err(Error::msg)?.parse(text);
-        edit.set.insert(
-            name_of(target.region.as_deref(), key),
-            with_contents(key, value, Path::new(""))?,
-        );
-    }
-    Ok(edit)
-}
-
-fn read_file(file: &Path, target: &Target) -> Result<Edit> {
-    let text =
-        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let mut table = meridian_conf::parse_toml(&text, file)?;
-    let regions = table
-        .remove("regions")
-        .map(Value::try_into::<BTreeMap<String, Table>>);
-    ensure!(
-        regions.is_none() || target.region.is_none(),
-        "the file has [regions]. Omit --region"
-    );
-    let mut tables = vec![(target.region.clone(), table)];
-    for (region, own) in regions
-        .transpose()
-        .ok()
-        .context("regions: must have one table for each region")?
-        .unwrap_or_default()
-    {
-        tables.push((Some(region), own));
-    }
-    let mut edit = Edit::default();
-    edit.unset.push(name_of(target.region.as_deref(), ""));
-    for (region, settings) in tables {
-        add_table(
-            &mut edit,
-            region.as_deref(),
-            settings,
-            &file.with_file_name(""),
-        )?;
-    }
-    Ok(edit)
-}
-
-/// Lets `edit` set the values in `settings`. The relative name of a file starts at `base`.
-pub(crate) fn add_table(
-    edit: &mut Edit,
-    region: Option<&str>,
-    settings: Table,
-    base: &Path,
-) -> Result<()> {
-    for (key, value) in flatten(settings) {
-        ensure!(
-            !value.is_table(),
-            "[{key}] is empty. Set one of its keys, or remove it"
-        );
-        let complete = with_contents(&key, value, base)?;
-        edit.set.insert(name_of(region, &key), complete);
-    }
-    Ok(())
-}
-
-/// Replaces the name of a file with its contents. A relative name starts at `base`.
-fn with_contents(key: &str, value: Value, base: &Path) -> Result<Value> {
-    if Setting::find(key).map_err(Error::msg)?.kind != Kind::File {
-        return Ok(value);
-    }
-    let path = base.join(
-        value
-            .as_str()
-            .with_context(|| format!("{key}: must be the path of a file"))?,
-    );
-    let mut contents = Vec::new();
-    let read = fs::File::open(&path)
-        .and_then(|file| file.take(REQUEST_BYTES_MAX).read_to_end(&mut contents));
-    read.with_context(|| format!("{key}: cannot read {}", path.display()))?;
-    Ok(BASE64_STANDARD.encode(contents).into())
 }
 
 fn request(edit: &Edit, is_dry_run: bool) -> HubRequest {

@@ -33,6 +33,8 @@ restore: ""
 
 # The keys of docs/reference/configuration.md, nested. Those of one region go under regions.NAME.
 # Give every release the same: its ports follow from them, and it applies only its own part.
+# A secret can come from site.secrets: gateway: {acl: {default_token: {file: /secrets/SECRET/KEY}}}.
+# A protection, such as the archive, the audit log or ACLs, does not end when you remove it. Also name it: unset: [audit].
 # For automatic failover with two sites and no witness, set arbiter.url to a bucket, and its credentials in site.envFrom.
 # That bucket must be outside all sites, and must not be replicated asynchronously.
 settings: {}

@@ -37,6 +37,7 @@ pub(crate) static TABLE: ProtocolTable = ProtocolTable {
         ("service_files", Scope::Machine),
         ("wan_address", Scope::Machine),
     ],
+    protections: &["checks", "dns_tls", "tokens"],
     renamed: &[("acl", "gateway.acl")],
     ..ProtocolTable::new(
         "gateway.consul",

@@ -14,6 +14,12 @@ pub(crate) const PREFIX: &str = "meridian/v1/zookeeper/";
 pub(crate) static TABLE: ProtocolTable = ProtocolTable {
     prefix_key: Some("prefix"),
     scopes: &[("container_check_interval", Scope::Internal)],
+    protections: &[
+        "commands",
+        "sasl.keytab",
+        "sasl.required",
+        "sasl.users_file",
+    ],
     replaces_etcd: true,
     ..ProtocolTable::new(
         "gateway.zookeeper",

@@ -158,7 +158,7 @@ impl Directory {
     /// access control too. The applied values cannot replace them, because they do not show which regions each was for.
     pub(crate) fn settings(&self) -> Result<SharedSettings> {
         ensure!(
-            self.has(SETTINGS) || !self.has(APPLIED),
+            !self.has_lost_settings(),
             "{} is missing. Start this node while a machine of a site runs that has the file. If there is none, write all \
              settings to a file, and run `{} apply FILE` on a stopped machine of a site. {} has those that this machine has used",
             self.path(SETTINGS).display(),
@@ -166,6 +166,10 @@ impl Directory {
             self.path(APPLIED).display()
         );
         self.remaining_settings()
+    }
+
+    pub(crate) fn has_lost_settings(&self) -> bool {
+        !self.has(SETTINGS) && self.has(APPLIED)
     }
 
     /// Like [`Self::settings`], for a caller that is about to replace lost settings.

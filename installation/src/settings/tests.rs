@@ -29,9 +29,12 @@ impl ProtocolSettings for Other {
 
 /// Adds `[gateway.other]` to the settings.
 pub(crate) fn register_protocol() {
-    static TABLE: ProtocolTable = ProtocolTable::new("gateway.other", "", "other/", |section| {
-        Some(Arc::new(Other::read(section)?))
-    });
+    static TABLE: ProtocolTable = ProtocolTable {
+        protections: &["tokens"],
+        ..ProtocolTable::new("gateway.other", "", "other/", |section| {
+            Some(Arc::new(Other::read(section)?))
+        })
+    };
     meridian_conf::register_protocols([&TABLE]);
 }
 
@@ -54,6 +57,7 @@ fn edit(settings: &mut SharedSettings, words: &str, now: i64) -> Result<Vec<Diff
     let mut edit = Edit::default();
     for word in words.split(' ') {
         match word.split_once('=') {
+            Some((name, "true")) => drop(edit.set.insert(name.to_owned(), true.into())),
             Some((name, text)) => drop(edit.set.insert(name.to_owned(), text.into())),
             None => edit.unset.push(word.to_owned()),
         }
@@ -137,9 +141,84 @@ fn replacing_everything_keeps_secrets_and_the_options_of_init() {
     all.create_secrets(&Values::new(), 1).unwrap();
     let hub = &record().machines[0];
     let before = all.values_for(hub);
-    edit(&mut all, "us/log.level=debug audit.file=audit", 1).unwrap();
+    edit(&mut all, "us/log.level=debug quotas.a.prefix=a", 1).unwrap();
     edit(&mut all, "", 1).unwrap();
     assert_eq!(all.values_for(hub), before);
+}
+
+#[test]
+fn protection_ends_only_by_its_name() {
+    for protection in [
+        "archive.retention=365days",
+        "archive.url=file:///other",
+        "archive.key_file=key",
+        "arbiter.url=s3://bucket",
+        "audit.file=audit",
+        "eu/audit.file=audit",
+        "move.lockout=true",
+        "gateway.acl.default_policy=deny",
+        "gateway.auth.max_age=1s",
+        "gateway.etcd.tls.client_crl=list",
+        "gateway.etcd.tls.client_auth=required",
+        "gateway.other.listen=:1",
+        "gateway.other.tls.client_ca=ca",
+        "gateway.other.user=restricted",
+        "eu/gateway.other.tokens=top-secret",
+    ] {
+        let name = protection.split_once('=').unwrap().0;
+        let rest = "gateway.other.allowed_origins=*";
+        let mut all = SharedSettings::of_init(&record(), None);
+        edit(&mut all, &format!("{protection} {rest}"), 1).unwrap();
+        let before = all.clone();
+
+        // The empty word replaces all settings.
+        let replaced = edit(&mut all, &format!(" {rest}"), 2);
+        let omission = Edit {
+            omitted: vec![name.to_owned()],
+            ..Edit::default()
+        };
+        for refused in [replaced, all.edit(&omission, &record(), false, 2)] {
+            let error = refused.unwrap_err().to_string();
+            assert!(error.contains(&format!("unset = [{name:?}]")), "{error}");
+            assert!(!error.contains("top-secret"), "{error}");
+        }
+        assert!(all == before, "{name}");
+
+        let named = format!(" {rest} {name}");
+        assert_eq!(edit(&mut all, &named, 3).unwrap().len(), 1, "{name}");
+        assert_eq!(edit(&mut all, &named, 4).unwrap(), [], "{name}");
+    }
+}
+
+#[test]
+fn waiting_for_a_standby_is_a_protection() {
+    register_protocol();
+    assert!(Setting::protects("move.on_standby_loss", &"wait".into()));
+    assert!(!Setting::protects(
+        "move.on_standby_loss",
+        &"continue".into()
+    ));
+}
+
+#[test]
+fn omission_that_weakens_nothing_needs_no_name() {
+    for (before, after) in [
+        ("archive.retention=7days", ""),
+        ("move.durability=home", ""),
+        ("gateway.etcd.allow_plaintext=true", ""),
+        ("eu/audit.file=audit", " audit.file=audit"),
+        (
+            "gateway.other.listen=:1 gateway.other.tokens=top-secret",
+            "",
+        ),
+        ("eu/gateway.other.listen=:1", " us/gateway.other.listen=:1"),
+    ] {
+        let mut all = SharedSettings::default();
+        edit(&mut all, before, 1).unwrap();
+        edit(&mut all, after, 2).unwrap();
+        let (name, _) = before.split_once('=').unwrap();
+        assert!(!all.displayed().contains_key(name), "{name}");
+    }
 }
 
 #[test]

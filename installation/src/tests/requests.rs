@@ -33,7 +33,7 @@ pub(super) fn every_request(caller: &Machine, victim: &Machine) -> Vec<HubReques
     };
     let edit = Edit {
         set: [("log.level".to_owned(), FORGED_LEVEL.into())].into(),
-        unset: Vec::new(),
+        ..Edit::default()
     };
     vec![
         HubRequest::LastRecovery,

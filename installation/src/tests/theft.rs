@@ -121,7 +121,7 @@ pub(super) fn run(role: Role, seed: u64) -> Result<()> {
 async fn add_gateway(world: &World) -> Result<usize> {
     let edit = Edit {
         set: [("gateway.other.listen".to_owned(), ":8500".into())].into(),
-        unset: Vec::new(),
+        ..Edit::default()
     };
     world
         .request(OPERATOR, HubRequest::Settings(SettingsRequest::Edit(edit)))

@@ -402,7 +402,7 @@ impl<'a> Thief<'a> {
         if self.is_removed {
             let edit = Edit {
                 set: [("log.level".to_owned(), FORGED_LEVEL.into())].into(),
-                unset: Vec::new(),
+                ..Edit::default()
             };
             self.settings
                 .edit(&edit, &self.record, true, self.now() + DAY_MS)?;

@@ -28,6 +28,7 @@ prepare_test() {
     build_image tools '["sleep", "infinity"]' bash curl rm sleep test timeout touch etcdctl load
     write_documented_files
     openssl rand -hex 32 >archive.key
+    openssl rand -hex 16 >tokens.txt
     start_bucket
     for region in us eu ap; do restrict_cluster $region; done
 }
@@ -95,6 +96,7 @@ delete_volumes() { replace "$1" persistentvolumeclaims,pods --selector $site; }
 
 create_archive_secrets() {
     k "$1" create secret generic archive --from-file archive.key >/dev/null
+    k "$1" create secret generic consul --from-file tokens.txt >/dev/null
     k "$1" create secret generic bucket --from-env-file bucket.env >/dev/null
 }
 

@@ -129,6 +129,6 @@ restore_only_when_asked() {
     replace us {persistentvolumeclaim/data-,pod/}meridian-{1,2}
     eventually has_pods us "true true true"
     helm --kube-context us uninstall meridian >/dev/null
-    k us delete secrets archive bucket >/dev/null
+    k us delete secrets archive consul bucket >/dev/null
     forget_installation
 }

@@ -112,7 +112,7 @@ change_settings() {
     documented "Change settings and back up"
     for region in us eu ap; do
         eventually prints true client $region curl -sS --cacert /credentials/ca.crt --cert /credentials/tls.crt --key /credentials/tls.key \
-            --header 'X-Consul-Token: change-this-token' --request PUT https://meridian:8500/v1/kv/greeting
+            --header "X-Consul-Token: $(<tokens.txt)" --request PUT https://meridian:8500/v1/kv/greeting
     done
     eventually prints 'zookeeper.listen +region eu' at us config show
     eventually omits 'restart|not confirmed|cannot use' at us config show

@@ -1,5 +1,5 @@
 //! Applies a release's settings when they change. It unsets only what it has set itself, so it undoes neither another
-//! release nor an operator's command.
+//! release nor an operator's command. Like `meridian config apply`, it ends a protection only if the values name it.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
     api::{Api, Secret},
     values::Values,
 };
-use crate::config::{add_table, check_size};
+use crate::config::{check_size, input::add_table};
 
 /// The key of [`Applied`] in the release's state.
 const STATE_KEY: &str = "settings";
@@ -105,15 +105,17 @@ fn plan(
     last: Option<&Applied>,
 ) -> Result<Option<(Edit, Applied)>> {
     let mut edit = read(values)?;
+    let mut input = serde_json::to_vec(&edit.set)?;
+    input.extend(edit.unset.join("\n").bytes());
     let next = Applied {
         installation,
         names: edit.set.keys().cloned().collect(),
-        digest: BASE64_STANDARD.encode(digest(&SHA256, &serde_json::to_vec(&edit.set)?)),
+        digest: BASE64_STANDARD.encode(digest(&SHA256, &input)),
     };
     if let Some(last) = last.filter(|last| last.installation == installation) {
-        edit.unset = last.names.difference(&next.names).cloned().collect();
+        edit.omitted = last.names.difference(&next.names).cloned().collect();
         // Another release may have taken them over.
-        edit.unset.retain(|name| {
+        edit.omitted.retain(|name| {
             values
                 .settings
                 .contains_key(split_name(name).0.unwrap_or_default())
@@ -162,7 +164,7 @@ mod tests {
         let log = json!({ "log": { "level": "debug" } });
         let first = values(json!({ "": log, "us": log }));
         let (edit, applied) = plan(&first, 1, None).unwrap().unwrap();
-        assert!(edit.set.keys().eq(["log.level", "us/log.level"]) && edit.unset.is_empty());
+        assert!(edit.set.keys().eq(["log.level", "us/log.level"]) && edit.omitted.is_empty());
         assert!(plan(&first, 1, Some(&applied)).unwrap().is_none());
         for (settings, installation, unset) in [
             (json!({ "": {}, "us": log }), 1, "log.level"),
@@ -177,8 +179,20 @@ mod tests {
             let (edit, _) = plan(&values(settings), installation, Some(&applied))
                 .unwrap()
                 .unwrap();
-            assert_eq!(edit.unset.concat(), unset);
+            assert_eq!(edit.omitted.concat(), unset);
+            assert_eq!(edit.unset, [""; 0]);
         }
+    }
+
+    #[test]
+    fn release_applies_a_name_that_is_added_to_unset() {
+        let (_, applied) = plan(&values(json!({ "us": {} })), 1, None)
+            .unwrap()
+            .unwrap();
+        let named = values(json!({ "us": { "unset": ["audit"] } }));
+        let (edit, applied) = plan(&named, 1, Some(&applied)).unwrap().unwrap();
+        assert_eq!(edit.unset, ["us/audit"]);
+        assert!(plan(&named, 1, Some(&applied)).unwrap().is_none());
     }
 
     #[test]
@@ -196,7 +210,7 @@ mod tests {
         let applied = Applied::decode(&stored.to_string()).unwrap();
         let renamed = values(json!({ "": { "gateway": { "acl": { "default_policy": "deny" } } } }));
         let (edit, _) = plan(&renamed, 1, Some(&applied)).unwrap().unwrap();
-        assert_eq!(edit.unset, [""; 0]);
+        assert_eq!(edit.omitted, [""; 0]);
     }
 
     #[test]

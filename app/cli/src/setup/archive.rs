@@ -2,10 +2,11 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{ArgGroup, Args};
 use meridian_advice::Advice;
 use meridian_archive::{Archive, ArchiveError, Owner, Store};
+use meridian_conf::values::unreadable;
 use meridian_installation::{
     Backup, Directory, Restore,
     setup::{NewArchive, Restored},
@@ -73,7 +74,8 @@ impl Options {
             "--to, --to-revision, --branch and --old-users need --restore-from"
         );
         let read = |file: &PathBuf| {
-            fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+            let name = file.to_string_lossy();
+            fs::read(file).map_err(|error| anyhow!(unreadable("".as_ref(), &name, &error)))
         };
         let open = |url: &String, key: Option<&[u8]>| {
             ensure!(
@@ -86,7 +88,8 @@ impl Options {
                 self.archive_ca.as_deref(),
             )?))
         };
-        let given = self.archive_key_file.as_ref().map(read).transpose()?;
+        let given = self.archive_key_file.as_ref().map(read).transpose();
+        let given = given.context("--archive-key-file")?;
         let source = self
             .restore_from
             .as_ref()
@@ -110,7 +113,7 @@ impl Options {
             archives.new = Some(NewArchive {
                 url: url.clone(),
                 key,
-                ca: self.archive_ca.as_ref().map(read).transpose()?,
+                ca: (self.archive_ca.as_ref().map(read).transpose()).context("--archive-ca")?,
             });
         }
         Ok(archives)

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use meridian_conf::Inherited;
 use meridian_macros::async_trait;
-use meridian_runtime::unix_ms;
+use meridian_runtime::{secrets::hide_secrets, unix_ms};
 use meridian_site::BucketAddress;
 use tokio::{sync::Mutex, time::Instant};
 
@@ -103,6 +103,9 @@ impl Editor {
         let old = self.dir.with_secrets(stored, &me)?;
         let mut new = old.clone();
         let changes = new.edit(edit, &record, true, unix_ms())?;
+        if self.dir.has_lost_settings() {
+            new.check_applied_protections(&self.dir.applied()?.values, &me, edit)?;
+        }
         self.check_change(&old, &new, &me).await?;
         if !is_dry_run {
             self.dir.store_settings(&new)?;
@@ -168,7 +171,9 @@ impl Editor {
         if result.is_ok() {
             result = self.check_new_bucket(values, &mut probed).await;
         }
-        result.err().map(|error| format!("{error:#}"))
+        result
+            .err()
+            .map(|error| hide_secrets(&format!("{error:#}")))
     }
 
     /// Probes the bucket that `values` name as the arbiter, unless the node already uses that bucket in its settings. An

@@ -34,6 +34,7 @@ impl Installation<'_> {
                 .map(|url| ("arbiter.url".to_owned(), (*url).into()))
                 .collect(),
             unset: vec!["arbiter".to_owned()],
+            ..Edit::default()
         };
         let mut settings = (*driver.exchange.current()).clone();
         settings.edit(&edit, &driver.record(), false, driver.local.now())?;
