@@ -24,6 +24,7 @@ mod monitoring;
 mod overview;
 mod restore;
 mod safety;
+mod secrets;
 mod slow_disks;
 mod switchover;
 mod synchronous;
