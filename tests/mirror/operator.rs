@@ -212,7 +212,7 @@ async fn unrelated_cluster_is_refused_as_a_standby() -> Result<()> {
     write(&home, "ours", 5).await?;
     let reported = eventually(STALL_TIMEOUT, "the difference is reported", || async {
         let status = fixture.mirrors[0].status().await?;
-        assert_reason(&status, &["theirs/0"]).map(|()| status)
+        assert_reason(&status, &["a key is absent on the home and present"]).map(|()| status)
     });
     ensure!(
         reported.await?["state"] == "needs-bootstrap",

@@ -328,7 +328,7 @@ impl Batches {
             self.busy_nodes.remove(change.node());
             if is_too_large && batch.len() == 1 {
                 tracing::warn!(
-                    key = change.key,
+                    node = change.node(),
                     "catalog record exceeds the home's request limit; other regions lack it"
                 );
                 self.oversized

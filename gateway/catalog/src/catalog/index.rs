@@ -517,9 +517,12 @@ impl CatalogIndex {
         self.invalid_records += 1;
         metrics::count(metrics::INVALID_RECORDS);
         if self.invalid_records <= 16 || self.invalid_records.is_power_of_two() {
-            let key = record.key();
-            let key = key[..key.len().min(256)].escape_ascii();
-            tracing::warn!(%key, problem, total = self.invalid_records, "ignored an invalid record; delete the key in etcd");
+            tracing::warn!(
+                revision = record.mod_revision().get(),
+                problem,
+                total = self.invalid_records,
+                "ignored an invalid record; delete the key under meridian/ that this revision has written"
+            );
         }
     }
 
