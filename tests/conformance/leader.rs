@@ -1,5 +1,7 @@
 //! Behaviour when the home has lost its quorum.
 
+use meridian_tests::{target::Kind, users::wait_for_local_reads};
+
 use crate::prelude::*;
 
 cases!("leader";
@@ -20,7 +22,12 @@ async fn three_members(ctx: &CaseContext) -> Result<Target> {
         ctx.target.kind.release().is_some(),
         Skipped("the embedded home has no quorum to lose")
     );
-    Target::with_members(ctx.target.kind, 3).await
+    let target = Target::with_members(ctx.target.kind, 3).await?;
+    // A gateway forwards the reads of a token until the home has confirmed it, which takes a quorum.
+    if matches!(target.kind, Kind::Moved(_)) {
+        wait_for_local_reads(&target.connect()?, "k").await?;
+    }
+    Ok(target)
 }
 
 fn lose_quorum(target: &mut Target) -> Result<()> {
