@@ -185,7 +185,7 @@ pub(crate) fn read_file(path: &Path) -> Result<(String, Environment), LoadError>
     if fs::metadata(path).map_err(unreadable)?.len() > FILE_BYTES_MAX {
         return Err(unreadable(io::ErrorKind::FileTooLarge.into()));
     }
-    let text = fs::read_to_string(path).map_err(unreadable)?;
+    let text = meridian_runtime::text::read(path).map_err(unreadable)?;
     // Absolute, so that the effective configuration works from any directory.
     let mut dir = std::path::absolute(path).map_err(unreadable)?;
     dir.pop();

@@ -266,15 +266,10 @@ pub fn file() -> Parser<PathBuf> {
     .of_kind(Kind::File)
 }
 
-/// Says why the file `name`, which is relative to `dir`, cannot be read.
-///
-/// People put a password or a key in the place of its file's name. So this quotes only what looks like a path.
+/// Says why the file `name`, which is relative to `dir`, cannot be read. It quotes only what looks like a path.
 pub fn unreadable(dir: &Path, name: &str, error: &io::Error) -> String {
     let path = dir.join(name);
-    let is_extension = |end: &str| end.len() <= 6 && end.bytes().all(|c| c.is_ascii_lowercase());
-    let has_extension = (name.rsplit_once('.')).is_some_and(|(_, end)| is_extension(end));
-    let is_path = is_word(name, "/._-") && (name.starts_with(['/', '.']) || has_extension);
-    if is_path || path.exists() {
+    if meridian_runtime::secrets::is_path(dir, name) {
         format!("{} cannot be read ({error})", path.display())
     } else {
         format!("the file that it names cannot be read ({error})")

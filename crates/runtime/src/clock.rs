@@ -1,6 +1,10 @@
 //! The wall clock. It can jump, so use `Instant` to measure durations.
 
+mod jumps;
+
 use std::time::{Duration, UNIX_EPOCH};
+
+pub use jumps::ClockJumps;
 
 /// Returns the current Unix time, or zero if the clock is set before 1970.
 pub fn unix_time() -> Duration {

@@ -22,6 +22,16 @@ pub fn hide_secrets(text: &str) -> String {
         .collect()
 }
 
+/// Whether a message may quote `name`, which a user has given for a file and which is relative to `dir`.
+///
+/// People put a password or a key in the place of its file's name. So this allows only what exists or looks like a path.
+pub fn is_path(dir: &std::path::Path, name: &str) -> bool {
+    let is_extension = |end: &str| end.len() <= 6 && end.bytes().all(|c| c.is_ascii_lowercase());
+    let has_extension = (name.rsplit_once('.')).is_some_and(|(_, end)| is_extension(end));
+    let is_plain = crate::address::is_word(name, "/._-");
+    is_plain && (name.starts_with(['/', '.']) || has_extension) || dir.join(name).exists()
+}
+
 /// Hides the Base64 after the first line of a key. The message may have cut off the last line.
 fn without_private_keys(mut text: &str) -> String {
     const LABEL_END: &str = "PRIVATE KEY-----";

@@ -146,6 +146,8 @@ enum TaskKind {
 impl TaskGroup {
     /// Creates the root of a new tree. Its tasks run on the current runtime.
     pub fn root(name: impl Into<String>) -> Self {
+        // A jump is noticed only against an earlier reading, which must precede every lease of the process.
+        crate::ClockJumps::now();
         let group = Arc::new(Group {
             path: name.into(),
             runtime: Handle::try_current().ok(),

@@ -23,7 +23,7 @@ pub(super) const SYSTEM_AUTHORITIES: [&str; 4] = [
 
 /// A certificate, key or token file cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {problem}; {remedy}", path.display())]
+#[error("{}: {problem}; {remedy}", shown(path))]
 pub struct TlsError {
     /// The file.
     pub path: PathBuf,
@@ -41,6 +41,20 @@ impl TlsError {
             problem: problem.to_string(),
             remedy,
         }
+    }
+}
+
+/// Returns `path` for a message, unless it may be the secret itself.
+fn shown(path: &Path) -> String {
+    let name = path.to_string_lossy();
+    let has_directory = path.is_absolute()
+        && path
+            .parent()
+            .is_some_and(|dir| dir.parent().is_some() && dir.exists());
+    if has_directory || crate::secrets::is_path(Path::new(""), &name) {
+        name.into_owned()
+    } else {
+        "the file that was named".to_owned()
     }
 }
 
@@ -69,12 +83,39 @@ impl From<pem::Error> for Malformed {
 pub fn parse_certificates(
     text: impl AsRef<[u8]>,
 ) -> Result<Vec<CertificateDer<'static>>, Malformed> {
-    Ok(CertificateDer::pem_slice_iter(text.as_ref()).collect::<Result<_, _>>()?)
+    parse_all(&normalize(text.as_ref()), "CERTIFICATE")
+}
+
+/// Returns PEM text as the library expects it. The library skips a block whose first line starts with a space or with a byte-order
+/// mark, which `cat` leaves in the middle of a bundle. Text outside the blocks may have any encoding.
+pub fn normalize(bytes: &[u8]) -> String {
+    let (text, _) = crate::text::decode_lossy(bytes);
+    let lines = text
+        .lines()
+        .map(|line| line.trim_start_matches('\u{feff}').trim());
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Parses all blocks with this `label`. Fails if the library has skipped one.
+fn parse_all<T: PemObject>(text: &str, label: &str) -> Result<Vec<T>, Malformed> {
+    let blocks: Vec<_> = T::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>()?;
+    let expected = text
+        .replace('\0', "")
+        .matches(&format!("-----BEGIN {label}-----"))
+        .count();
+    if blocks.len() < expected {
+        return Err(Malformed(
+            "a BEGIN line does not start its line, or a part of the file is UTF-16",
+        ));
+    }
+    Ok(blocks)
 }
 
 /// Parses the first certificate in a text.
 pub fn parse_certificate(text: &str) -> Result<CertificateDer<'static>, Malformed> {
-    Ok(CertificateDer::from_pem_slice(text.as_bytes())?)
+    Ok(CertificateDer::from_pem_slice(
+        normalize(text.as_bytes()).as_bytes(),
+    )?)
 }
 
 /// Reads all certificates in a file. Fails if there are none.
@@ -103,9 +144,8 @@ pub fn revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     const REMEDY: &str = "use a PEM file with -----BEGIN X509 CRL----- blocks";
-    let text = read_file(path)?;
-    let parsed: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(e.into()), REMEDY))?;
+    let parsed = parse_all::<CertificateRevocationListDer<'_>>(&read_file(path)?, "X509 CRL");
+    let mut lists = parsed.map_err(|e| TlsError::new(path, malformed(e), REMEDY))?;
     if lists.is_empty() {
         return Err(TlsError::new(path, "contains no revocation list", REMEDY));
     }
@@ -120,8 +160,8 @@ pub fn revocation_lists(
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     const REMEDY: &str = "use a PEM file with a -----BEGIN PRIVATE KEY----- block";
     let text = read_file(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
-        pem::Error::NoItemsFound if String::from_utf8_lossy(&text).contains("BEGIN ENCRYPTED") => {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
+        pem::Error::NoItemsFound if text.contains("BEGIN ENCRYPTED") => {
             let remedy = "decrypt it first with `openssl pkey -in FILE -out FILE.plain`";
             TlsError::new(path, "the private key is encrypted", remedy)
         }
@@ -134,7 +174,7 @@ fn malformed(error: Malformed) -> String {
     format!("is not well-formed PEM ({error})")
 }
 
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(super) fn read_file(path: &Path) -> Result<String, TlsError> {
     const REMEDY: &str = "check the path and the file's permissions";
     let unreadable =
         |e: std::io::Error| TlsError::new(path, format!("cannot be read ({e})"), REMEDY);
@@ -143,5 +183,46 @@ pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
         let problem = format!("has {bytes} bytes, more than the {FILE_BYTES_MAX} allowed");
         return Err(TlsError::new(path, problem, "use a PEM file"));
     }
-    std::fs::read(path).map_err(unreadable)
+    Ok(normalize(&std::fs::read(path).map_err(unreadable)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::text::tests::with_marks;
+
+    #[test]
+    fn secret_in_place_of_a_path_is_not_quoted() {
+        for (name, is_quoted) in [
+            ("7a04c1e9d2", false),
+            ("c2Vj/cmV0+A==", false),
+            ("ca.crt", true),
+            ("/no/such", true),
+        ] {
+            let error = certificates(Path::new(name)).unwrap_err().to_string();
+            assert_eq!(error.contains(name), is_quoted, "{error}");
+        }
+    }
+
+    #[test]
+    fn bundle_gives_every_certificate_or_an_error() {
+        let pem = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
+        let count = |bytes: &[u8]| parse_certificates(bytes).ok().map(|all| all.len());
+        let marked = with_marks(&pem.replace('\n', "\r\n"));
+        for bytes in &marked {
+            assert_eq!(count(bytes), Some(1));
+        }
+        let indented = format!("  {}", pem.replace('\n', " \n  "));
+        let latin1 = [b"# Stra\xdfe\n", pem.as_bytes()].concat();
+        for (second, expected) in [
+            (&marked[0][..], Some(2)),
+            (indented.as_bytes(), Some(2)),
+            (&latin1, Some(2)),
+            (&marked[1], None),
+            (format!("ca: {pem}").as_bytes(), None),
+        ] {
+            assert_eq!(count(&[pem.as_bytes(), second].concat()), expected);
+        }
+        assert_eq!(count(pem.trim().repeat(2).as_bytes()), None);
+    }
 }

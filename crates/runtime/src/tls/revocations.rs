@@ -46,8 +46,7 @@ pub fn fingerprint(certificate: &CertificateDer<'_>) -> Option<String> {
 impl Revocations {
     pub(super) fn read(ca: &Path) -> Result<Self, TlsError> {
         let mut all = Self::default();
-        let bytes = pem::read_file(ca)?;
-        let text = String::from_utf8_lossy(&bytes);
+        let text = pem::read_file(ca)?;
         for line in text.lines().filter_map(|line| line.strip_prefix(PREFIX)) {
             all.add(line).ok_or_else(|| {
                 TlsError::new(ca, format!("has the malformed line {line:?}"), "remove it")
