@@ -68,6 +68,9 @@ pub(crate) trait Hub: Send + Sync {
     /// Returns the generation of the arbiter, if this hub has found it closed.
     fn closed_arbiter(&self) -> Option<i64>;
 
+    /// Whether writes need this hub, because the arbiter is a bucket that does not work.
+    fn stands_in_for_bucket(&self) -> bool;
+
     /// Returns a new client for the bucket, with this node's credentials. Sends no request.
     fn open_bucket(&self, bucket: &ArbiterBucket) -> Bucket;
 

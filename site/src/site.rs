@@ -242,6 +242,16 @@ impl Site {
         self.driver()?.cx.arbiter.closed_generation()
     }
 
+    /// Whether writes would stop while this hub is down, because the arbiter is a bucket that does not work. The home's lease then
+    /// depends on the promises of every site.
+    pub fn stands_in_for_bucket(&self) -> bool {
+        let lacks_bucket = self.driver().is_some_and(|driver| {
+            let status = driver.cx.arbiter.status();
+            status.arbiter_bucket.is_some() && !status.arbiter_reachable
+        });
+        lacks_bucket && !self.config().can_spare_a_hub()
+    }
+
     /// The threads on which the arbiter's clients must run.
     pub fn threads(&self) -> &Threads {
         &self.parts.threads
@@ -546,7 +556,8 @@ async fn watch_bucket(parts: Arc<Parts>) {
     loop {
         let bucket = parts.arbiter.lock().bucket().cloned();
         if let Some(bucket) = bucket {
-            bucket.check_access().await;
+            let hub = format!("{}-{}", parts.config.region, parts.config.name);
+            bucket.check_access(&hub).await;
         }
         tick(BUCKET_CHECK_INTERVAL).await;
     }

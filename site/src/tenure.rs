@@ -2,8 +2,10 @@
 //! current.
 //!
 //! `context` is the shared state. `monitor` observes etcd and the other sites, `continuity` checks that etcd has lost no revisions,
-//! `users` and `jwt` keep the standbys' authentication in step, `local_reads` feeds the holds, and `progress` reports a move.
+//! `absences` remembers which standbys that check has left out, `users` and `jwt` keep the standbys' authentication in step, `local_reads`
+//! feeds the holds, and `progress` reports a move.
 
+pub(crate) mod absences;
 pub(crate) mod context;
 pub(crate) mod continuity;
 pub(crate) mod jwt;

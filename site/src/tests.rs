@@ -9,6 +9,7 @@
 //! - `planted` enables deliberate bugs, to prove that those checks find them.
 //! - The other modules are scripted scenarios.
 
+mod absences;
 mod bucket;
 mod calls;
 mod clients;

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use meridian_keyspace::Revision;
 use meridian_revlog::Epoch;
+use meridian_runtime::ClockJumps;
 use tokio::time::Instant;
 
 use crate::VirtualCluster;
@@ -82,33 +83,66 @@ pub struct Validity {
 impl Validity {
     /// The time after which no write may be sent to the own cluster. `grace` extends only the election.
     pub fn send_deadline(self, grace: Duration) -> Deadline {
-        self.lease.min(self.election.extended_by(grace))
+        let jumps = ClockJumps::now();
+        let election = self.election.extended_by(grace);
+        self.lease.less(&jumps).min(election.less(&jumps))
     }
 }
 
-/// The end of a period. Later deadlines compare as greater.
+/// The end of a period during which other machines wait. Later deadlines compare as greater.
+///
+/// The period ends as soon as either the monotonic clock or the wall clock says so, because the others keep counting while this
+/// machine is suspended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Deadline {
     /// The period has ended, or never began.
     #[default]
     Expired,
-    /// It ends at this time.
-    At(Instant),
+    /// The period ends on the monotonic clock.
+    At {
+        /// The end, unless the wall clock jumps.
+        end: Instant,
+        /// The time from which such jumps count.
+        start: Instant,
+    },
     /// It has no end.
     Never,
 }
 
 impl Deadline {
+    /// Returns the deadline of a period that ends at `end`, and is at most `length` long.
+    pub fn at(end: Instant, length: Duration) -> Self {
+        let start = end - length;
+        Self::At { end, start }
+    }
+
     /// Whether `time` is before the deadline.
     pub fn covers(self, time: Instant) -> bool {
-        Self::At(time) < self
+        match self {
+            Self::Expired => false,
+            Self::At { end, start } => end.duration_since(time) > ClockJumps::now().since(start),
+            Self::Never => true,
+        }
+    }
+
+    /// Returns the deadline that is left after the `jumps` of the wall clock.
+    #[must_use]
+    pub fn less(self, jumps: &ClockJumps) -> Self {
+        let Self::At { end, start } = self else {
+            return self;
+        };
+        let rest = (end - start).checked_sub(jumps.since(start));
+        rest.map_or(Self::Expired, |rest| Self::at(start + rest, rest))
     }
 
     /// Returns a deadline that is later by `time`.
     #[must_use]
     pub fn extended_by(self, time: Duration) -> Self {
         match self {
-            Self::At(end) => Self::At(end + time),
+            Self::At { end, start } => Self::At {
+                end: end + time,
+                start,
+            },
             Self::Expired | Self::Never => self,
         }
     }

@@ -179,7 +179,7 @@ impl Cluster {
             Some(deadline) if method.is_write() => Some(deadline()),
             Some(_) | None => None,
         };
-        match deadline {
+        match deadline.map(|deadline| deadline.less(&meridian_runtime::ClockJumps::now())) {
             Some(Deadline::Expired) => {
                 return Err(CallError::new(
                     tonic::Code::Unavailable,
@@ -187,7 +187,7 @@ impl Cluster {
                     Outcome::NotSent,
                 ));
             }
-            Some(Deadline::At(end)) => call.send_by = Some(end),
+            Some(Deadline::At { end, .. }) => call.send_by = Some(end),
             Some(Deadline::Never) | None => {}
         }
         Ok(self.home.unary(call).await?.message)

@@ -19,6 +19,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use meridian_home::{Floors, ReadIndex};
 use meridian_keyspace::Revision;
+use meridian_runtime::ClockJumps;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until},
@@ -29,7 +30,7 @@ use crate::{
     auth::Credential,
     engine::Engine,
     error::{REQUEST_TIMEOUT, with_timeout},
-    floors::{Answer, Clocks},
+    floors::Answer,
     metrics::HANDLES,
     mode::Mode,
 };
@@ -78,12 +79,13 @@ impl Engine {
         floor: impl Fn(&Floors) -> Option<Revision>,
     ) -> Option<View> {
         let began = Instant::now();
+        let jumps = ClockJumps::now();
         let mode = self.mode();
         // The oldest usable response is the best, because it has the lowest floors.
         let is_usable = |answer: &&Answer| {
             began <= answer.sent + answer.floors.wait().mul_f64(Floors::USABLE_SHARE)
                 && answer.mode == mode
-                && !answer.clocks.have_jumped()
+                && !answer.may_be_older(&jumps)
         };
         let mut answers = self.probes.floors.answers.subscribe();
         let (required, epoch) = loop {
@@ -131,7 +133,6 @@ impl Engine {
 
     async fn send_floor_probe(&self) {
         let sent = Instant::now();
-        let clocks = Clocks::now();
         let mode = self.mode();
         let kind = match mode {
             Mode::Starting => return,
@@ -156,12 +157,7 @@ impl Engine {
             if answers.len() == PROBES_MAX {
                 answers.pop_front();
             }
-            answers.push_back(Answer {
-                sent,
-                clocks,
-                mode,
-                floors,
-            });
+            answers.push_back(Answer { sent, mode, floors });
             true
         });
     }

@@ -287,6 +287,10 @@ impl Hub for SiteHub {
             .context("cannot examine this site's etcd")
     }
 
+    fn stands_in_for_bucket(&self) -> bool {
+        self.site.stands_in_for_bucket()
+    }
+
     async fn is_paused(&self) -> bool {
         self.site.refresh_pause().await;
         self.site.is_paused()

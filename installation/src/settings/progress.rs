@@ -46,6 +46,10 @@ pub(crate) enum TurnRefusal {
     Unreachable(String),
     #[error("{0} cannot stand in for it, because it is not ready")]
     NoStandIn(String),
+    #[error(
+        "the arbiter's bucket does not work, so writes would stop without this machine. Repair the bucket"
+    )]
+    NoBucket,
     #[error("no hub responds")]
     NoHub,
     #[error("automatic failover is paused. Run `{resume}`", resume = Advice::Resume)]

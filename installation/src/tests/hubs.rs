@@ -501,6 +501,10 @@ impl Hub for Env {
         }))
     }
 
+    fn stands_in_for_bucket(&self) -> bool {
+        false
+    }
+
     async fn is_paused(&self) -> bool {
         false
     }

@@ -45,6 +45,7 @@ use crate::{
     serve::lockout,
     status::SiteStatus,
     tenure::{
+        absences,
         context::{Context, DriverState, Input},
         continuity, jwt, monitor,
         progress::{Move, MoveKind, MoveProgress},
@@ -342,6 +343,11 @@ impl SiteHandle {
                 Some(peers::encode(&later))
             }
             PeerRequest::Health => Some(peers::encode(&cx.health())),
+            PeerRequest::Checksums { revision } => {
+                cx.parts.config.sites.get(region)?;
+                let checksums = absences::read_checksums(cx, Revision::new(revision)).await?;
+                Some(peers::encode(&checksums))
+            }
             PeerRequest::Users(update) if users::is_from_home(cx, region, update.epoch) => {
                 Some(peers::encode(&cx.parts.users.receive(update).await))
             }

@@ -154,7 +154,8 @@ impl Supervisor {
                 if candidacy.deposes {
                     self.deposed = Some(Instant::now());
                 }
-                self.lead(Deadline::At(valid_until)).await?;
+                self.lead(Deadline::at(valid_until, self.timeouts.hub_lease))
+                    .await?;
             } else if self.driver.is_some() {
                 tracing::warn!(
                     "hub lost its election: its lease in the site's etcd was revoked. If this repeats, check the hub and etcd for overload"

@@ -33,7 +33,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use meridian_advice::Advice;
 use meridian_problems::Problem;
 use meridian_revlog::Epoch;
-use meridian_runtime::{next_tick, tick, ticker, unix_ms};
+use meridian_runtime::{ClockJumps, next_tick, tick, ticker, unix_ms};
 
 pub(crate) use self::machine::{Claim, Heartbeat, Progress};
 use self::{
@@ -182,7 +182,7 @@ impl ArbiterClient {
         );
         machine.kept_lease = match kept_lease {
             None | Some((_, Deadline::Expired)) => None,
-            Some((epoch, Deadline::At(end))) => Some((epoch, end)),
+            Some((epoch, Deadline::At { end, .. })) => Some((epoch, end)),
             Some((epoch, Deadline::Never)) => Some((epoch, Instant::now() + timeouts.home_lease)),
         };
         let generation = arbiter.lock().generation;
@@ -222,6 +222,7 @@ impl ArbiterClient {
         let machine = &mut self.state.lock().machine;
         let policy_of = |machine: &Machine| Some((machine.home_epoch()?, machine.policy()));
         let before = policy_of(machine);
+        machine.jumps = ClockJumps::now();
         let result = change(machine, Instant::now());
         let policy = policy_of(machine);
         if policy != before {
@@ -284,7 +285,7 @@ impl ArbiterClient {
         let mut next_write = next_read;
         loop {
             let sent = Instant::now();
-            let request = self.state.lock().machine.request(sent);
+            let request = self.update(|machine, _| machine.request(sent));
             let cluster_id = self.state.lock().cluster_id;
             // The election is checked after `sent` was taken, so a replaced hub cannot get a lease that starts after its replacement.
             let cluster_id = match cluster_id {
@@ -696,7 +697,7 @@ impl ArbiterClient {
         self.wake.send_replace(());
         let granted = async {
             loop {
-                let epoch = self.state.lock().machine.granted_epoch(Instant::now());
+                let epoch = self.update(|machine, now| machine.granted_epoch(now));
                 if epoch.is_some()
                     || (matches!(claim, Claim::Automatic(_)) && !self.should_take_over())
                 {

@@ -429,9 +429,9 @@ mod tests {
             .iter()
             .for_each(|step| tenure.update(step));
         let renew = || {
-            tenure.update(|tenure| {
-                tenure.valid_until = Deadline::At(Instant::now() + Duration::from_secs(2))
-            })
+            let length = Duration::from_secs(2);
+            tenure
+                .update(|tenure| tenure.valid_until = Deadline::at(Instant::now() + length, length))
         };
         renew();
         for (seconds, wakes) in [(1, false), (3, true)] {

@@ -27,6 +27,7 @@ use meridian_home::{
     cluster::{Cluster, is_lease_id_taken},
 };
 use meridian_keyspace::{LeaseId, Revision};
+use meridian_runtime::ClockJumps;
 use meridian_standby::Standby;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Code;
@@ -38,8 +39,8 @@ use crate::{config::Timeouts, role::record::with_timeout};
 /// election lease's id uses a number at or above it, so the ids never collide.
 const TICKETS: u32 = 1 << 31;
 
-/// Added to the ticket, so that the lease never expires.
-const TTL_BASE_S: i64 = 1_000_000_000;
+/// Added to a number that a lease stores in its TTL, such as the ticket, so that the lease never expires.
+pub(crate) const TTL_BASE_S: i64 = 1_000_000_000;
 
 /// The TTL of an election lease that [`close_election`] has granted. It encodes no ticket, and no hub replaces such a lease.
 const CLOSED_TTL_S: i64 = TTL_BASE_S + TICKETS as i64;
@@ -141,6 +142,9 @@ impl Election {
         }
         // A ticket that appeared after the ended hub's last report belongs to that hub's successor, which must not be replaced.
         candidacy.is_holder_gone = gone_hub().is_some_and(|elected| self.holder_since <= elected);
+        let jumps = ClockJumps::now();
+        self.machine
+            .handle_suspension(|start| jumps.since(self.started + start));
         let command = self
             .machine
             .observe(times, reading.lease, candidacy, new_ticket());
@@ -316,13 +320,10 @@ fn new_ticket() -> Ticket {
     u32::from_be_bytes(bytes) % TICKETS
 }
 
-/// Returns the election lease's id. It differs between clusters, so that a lease copied from another site
-/// has no effect.
-fn lease_id(region: &str, cluster_id: u64) -> LeaseId {
-    let hash = digest::digest(
-        &digest::SHA256,
-        format!("{region}/{cluster_id:x}").as_bytes(),
-    );
+/// Returns the id of a lease that hubs use under `name`, such as the election lease of a region. It differs between clusters, so
+/// that a lease copied from another site has no effect.
+pub(crate) fn lease_id(name: &str, cluster_id: u64) -> LeaseId {
+    let hash = digest::digest(&digest::SHA256, format!("{name}/{cluster_id:x}").as_bytes());
     let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     LeaseId::for_hub_election(TICKETS | u32::from_be_bytes(*first))
 }

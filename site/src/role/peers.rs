@@ -41,6 +41,8 @@ pub(crate) enum PeerRequest {
     Pause(Setting),
     /// Asks for the health of the site's cluster. The response is a [`SiteHealth`].
     Health,
+    /// Asks for the checksums of the site's last few commits up to `revision`, as far as they are not compacted.
+    Checksums { revision: i64 },
     /// Sends the home's etcd users. The response is whether the site's cluster has these users.
     Users(Update),
     /// Asks the site to try a JWT of the home's hub. The response is whether the site's etcd accepts the token, or why not.

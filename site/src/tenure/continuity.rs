@@ -12,7 +12,8 @@
 //! for an automatic failover) takes over.
 //!
 //! There is one exception. If the home has already continued without the lost revisions, it does not stop when the standby that has
-//! them returns. Its clients have seen later writes by then, and a failover would lose those.
+//! them returns. Its clients have seen later writes by then, and a failover would lose those. `absences` keeps that fact for the
+//! next hub.
 //!
 //! This file also has the standby's side: [`position`] reports the standby's revision with the checksums of its last commits.
 
@@ -38,6 +39,7 @@ use crate::{
         trail::{TAIL_COMMITS, Tail, checksum},
     },
     tenure::{
+        absences::Absences,
         context::{Context, Findings, Stored},
         local_reads,
     },
@@ -100,6 +102,12 @@ async fn check_home(cx: &Context, epoch: Epoch) {
     };
     // The cluster's revision when the hub began to serve, if some standby had not confirmed the history by then.
     let mut continued_at = None;
+    let mut absences = loop {
+        match Absences::load(cx, epoch).await {
+            Ok(absences) => break absences,
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    };
 
     loop {
         let connections = cx.parts.authority.connections();
@@ -119,8 +127,7 @@ async fn check_home(cx: &Context, epoch: Epoch) {
             }
         }
         let has_continued = continued_at.is_some_and(|revision| standbys.released() > revision);
-        // Without an arbiter, no record shows that an earlier hub has already continued without the lost revisions. But a standby
-        // whose mirror has found a mismatch has seen the new history, which proves it.
+        // A standby whose mirror has found a mismatch has seen the new history, which also proves that the home has continued.
         let has_seen_other_history =
             |region: &str| !failover.has_arbiter() && standbys.mismatched().contains(region);
         let blocks = |region: &str| {
@@ -141,14 +148,16 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                         standbys.settle(&region, tail, is_consistent);
                     }
                 }
-                Comparison::Ahead if blocks(&region) => {
-                    findings.blocking = Some(region.clone());
+                Comparison::Ahead => {
+                    if blocks(&region) && !absences.has_continued(cx, &region).await {
+                        findings.blocking = Some(region.clone());
+                    }
                     findings.ahead.push(region);
                 }
-                Comparison::Ahead => findings.ahead.push(region),
                 Comparison::Consistent => consistent.push(region),
             }
         }
+        absences.end(cx, &consistent).await;
         if let Some(since) = doubt
             && findings.blocking.is_none()
             && !is_pending
@@ -161,7 +170,9 @@ async fn check_home(cx: &Context, epoch: Epoch) {
                 Ok(None) if has_compared_enough(cx, since, &consistent, findings.ahead.len()) => {
                     if consistent.len() == cx.parts.config.others().count() {
                         doubt = None;
-                    } else if let Ok(revision) = record::revision(&cx.local.cluster).await {
+                    } else if let Ok(revision) = record::revision(&cx.local.cluster).await
+                        && absences.begin(cx, &consistent, revision).await.is_ok()
+                    {
                         (doubt, continued_at) = (None, Some(revision));
                     }
                 }

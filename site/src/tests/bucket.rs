@@ -48,6 +48,8 @@ const TWO_SITES: Setup = Setup {
 pub(super) struct Server {
     /// Whether an object accepts any number of writes per second, as in S3.
     pub(super) is_unthrottled: bool,
+    /// Whether every write conflicts, as in an immutable container of Azure.
+    is_locked: bool,
     last_writes: BTreeMap<String, Instant>,
     reads: u32,
     writes: u32,
@@ -103,7 +105,7 @@ impl ConditionalStore for Client {
             .as_ref()
             .map(|stored| version_of(stored.fields().value));
         // A request that is refused must cross the network too.
-        let revision = if is_throttled || current != expected {
+        let revision = if is_throttled || current != expected || self.server.lock().is_locked {
             Revision::new(i64::MAX)
         } else {
             stored.map_or(Revision::ZERO, |stored| stored.mod_revision())
@@ -225,6 +227,21 @@ pub(super) async fn partition_idle_sites(world: &World) -> Checked {
             return Err("the standby has missed the home's renewals".to_owned());
         }
         sleep(ms(20)).await;
+    }
+    Ok(())
+}
+
+/// Locks the bucket for a while. The home must say that no site could take over.
+pub(super) async fn lock_objects(world: &World) -> Checked {
+    world.until_in_sync().await?;
+    for is_locked in [true, false] {
+        world.bucket.lock().is_locked = is_locked;
+        let reports = |status: SiteStatus| status.failover.arbiter_reachable != is_locked;
+        world
+            .until_site(US, "reports the bucket's state", reports)
+            .await?;
+        liveness::stays_home(world, US).await?;
+        assert!(world.status(US).is_some_and(reports));
     }
     Ok(())
 }

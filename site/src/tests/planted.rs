@@ -11,7 +11,7 @@ use meridian_link::simulation;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checked, Run, SMALL, bucket,
+    Checked, Run, SMALL, absences, bucket,
     faults::{Fault, Reuse, Rollback, tolerate},
     links, liveness, local_reads, ms,
     network::Heal,
@@ -63,6 +63,7 @@ bugs! {
     TrustsNewConnection in running_hub_notices_that_its_etcd_has_lost_revisions,
     TrustsReplicaUntilServing in no_copy_continues_in_the_log_of_a_restored_home,
     RenewsAfterDataLoss in standby_takes_over_from_a_home_that_is_behind_it,
+    ForgetsAbsences in restarted_home_remembers_that_it_has_continued,
     KeepsUnreachableHub in sibling_replaces_a_hub_whose_port_is_blocked,
     WriteHasNoDeadline in thawed_hub_sends_no_write_after_a_switchover,
     SwitchoverIgnoresLateWrites in switchover_waits_for_the_last_write_of_a_replaced_hub,
@@ -97,6 +98,7 @@ bugs! {
     NoDetours in region_reaches_the_home_through_another_site,
     /// An idle home's renewals have the same contents, and so the same ETag.
     RenewsWithIdenticalBytes in standby_sees_the_renewals_of_an_idle_home_in_a_bucket,
+    TakesRefusalsForConflicts in bucket_that_refuses_every_write_is_reported,
     TrustsAnOlderObject in former_home_gets_no_lease_from_an_older_object,
     ChangesArbiterWithoutClosing in standby_that_has_missed_a_change_of_the_arbiter_does_not_take_over,
     TrustsUdpHandshakes in link_avoids_udp_that_passes_only_the_start_of_each_flow,
@@ -182,6 +184,8 @@ impl Bug {
             Self::PositionIsOnlyANumber => (long_lease, "lost without a move"),
             Self::TrustsNewConnection => (long_lease, "timed out: eu takes over"),
             Self::RenewsAfterDataLoss => (SYNCHRONOUS, "no Write succeeds"),
+            Self::ForgetsAbsences => (absences::SETUP, "succeeds at"),
+            Self::TakesRefusalsForConflicts => (SYNCHRONOUS.with_bucket(), "timed out: us reports"),
             Self::KeepsUnreachableHub => (two_hubs, "during BlockPort"),
             Self::WriteHasNoDeadline | Self::SwitchoverIgnoresLateWrites => {
                 (two_hubs, "diverged after a switchover")
@@ -299,6 +303,8 @@ impl Bug {
                     .await
             }
             Self::RenewsAfterDataLoss => roll_back(false, None).await,
+            Self::ForgetsAbsences => absences::restart_before_the_standby_returns(world).await,
+            Self::TakesRefusalsForConflicts => bucket::lock_objects(world).await,
             Self::KeepsUnreachableHub => tolerate(world, Fault::BlockPort, US).await,
             Self::WriteHasNoDeadline | Self::SwitchoverIgnoresLateWrites => {
                 let write = async {

@@ -52,7 +52,7 @@ impl Renewals {
                 break;
             }
             let renewed = authority.validity().send_deadline(self.send_grace);
-            if let (Some(end), Deadline::At(renewed)) = (&mut *send_by.lock(), renewed)
+            if let (Some(end), Deadline::At { end: renewed, .. }) = (&mut *send_by.lock(), renewed)
                 && Instant::now() < *end
             {
                 *end = renewed.max(*end);
@@ -203,7 +203,7 @@ mod tests {
     /// The facts of a home that has just renewed its lease.
     fn renewed(record: Topology) -> Facts {
         let policy = Policy {
-            lease: Deadline::At(Instant::now() + LEASE),
+            lease: Deadline::at(Instant::now() + LEASE, LEASE),
             ..Policy::default()
         };
         let mut tenure = Tenure::default();

@@ -1,7 +1,7 @@
 //! Keeps a write from leaving the process long after its [`send_by`](meridian_home::Call::send_by).
 //!
-//! A call passes several queues between the check of that deadline and the socket. If the process is frozen
-//! meanwhile, it would send the write when it resumes, although the home may have moved. The socket therefore
+//! A call passes several queues between the check of that deadline and the socket. If the process is frozen or the
+//! machine is suspended meanwhile, it would send the write when it resumes, although the home may have moved. The socket therefore
 //! notices a pause that spans the deadline, and fails instead of writing.
 
 use std::{
@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use meridian_runtime::ClockJumps;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -85,7 +86,8 @@ impl<S> GuardedSocket<S> {
         let now = Instant::now();
         if let Some(send_by) = self.guard.0.lock().send_by
             && self.last_run < send_by + TICK
-            && send_by + SEND_DELAY_MAX < now
+            && (send_by + SEND_DELAY_MAX).duration_since(self.last_run)
+                < now - self.last_run + ClockJumps::now().since(self.last_run)
         {
             return Err(io::Error::other(
                 "this process was paused while it sent a write",

@@ -260,7 +260,7 @@ fn read_password(file: &Path) -> Result<String, TlsError> {
     if fs::metadata(file).map_err(unreadable)?.len() > PASSWORD_BYTES_MAX {
         return Err(TlsError::new(file, "is too large", REMEDY));
     }
-    match fs::read_to_string(file)
+    match meridian_runtime::text::read(file)
         .map_err(unreadable)?
         .trim_end_matches(['\r', '\n'])
     {

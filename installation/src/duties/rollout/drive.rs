@@ -99,6 +99,7 @@ impl Duty for Rollout {
             health: self.health(),
             stand_ins: stand_ins(&record, me, driver.home().as_deref()),
             is_paused: false,
+            stands_in_for_bucket: hub.is_some_and(|hub| hub.stands_in_for_bucket()),
             shared_problem: hub
                 .filter(|hub| hub.is_home())
                 .and_then(|_| driver.with_reports(|reports, at| reports.find_problem(at))),

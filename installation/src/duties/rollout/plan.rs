@@ -62,6 +62,8 @@ pub(crate) struct Facts {
     pub(crate) stand_ins: Vec<String>,
     /// Whether an operator has paused failover. This is checked only if [`Planner::may_ask_for_turn`].
     pub(crate) is_paused: bool,
+    /// Whether writes need this machine, because the arbiter is a bucket that does not work.
+    pub(crate) stands_in_for_bucket: bool,
     /// On the home's hub, a problem with the settings of the whole installation.
     pub(crate) shared_problem: Option<String>,
 }
@@ -325,6 +327,7 @@ impl Planner {
                 TurnRefusal::UnconfirmedPassword
             }
             None if facts.is_paused => TurnRefusal::Paused,
+            None if facts.stands_in_for_bucket => TurnRefusal::NoBucket,
             None => return Next::Do(Step::AskForTurn),
         };
         match &self.refusal {

@@ -287,6 +287,10 @@ impl Hub for RealHub {
         self.inner.is_restored().await
     }
 
+    fn stands_in_for_bucket(&self) -> bool {
+        self.inner.stands_in_for_bucket()
+    }
+
     async fn is_paused(&self) -> bool {
         self.inner.is_paused().await
     }

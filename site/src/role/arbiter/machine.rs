@@ -21,7 +21,8 @@
 //! 3. It starts the claimed epoch in its own cluster.
 //!
 //! The standby counts from when it received a message, and the home from when it sent the message. The home's lease therefore ends
-//! first, unless the two clock rates differ by more than 10 %.
+//! first, unless the two clock rates differ by more than 10 %. The monotonic clock of a suspended home stands still, so its lease
+//! also ends when the wall clock says so. The wall clock never shortens a standby's wait.
 //!
 //! # No lost write
 //!
@@ -54,6 +55,7 @@ use std::{
 use meridian_home::authority::{Deadline, RequiredStandbys};
 use meridian_keyspace::Revision;
 use meridian_revlog::{Epoch, topology::Topology};
+use meridian_runtime::ClockJumps;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -243,6 +245,8 @@ pub(super) struct Machine {
     /// The standbys that are about to stop, or have only just been added. The home stops waiting for them at once, and not only
     /// after `standby_timeout`.
     pub(super) stopping: BTreeSet<String>,
+    /// The time that this machine's monotonic clock may not have counted.
+    pub(super) jumps: ClockJumps,
 }
 
 impl Machine {
@@ -282,6 +286,7 @@ impl Machine {
             auth: None,
             unable: BTreeSet::new(),
             stopping: BTreeSet::new(),
+            jumps: ClockJumps::default(),
         }
     }
 
@@ -318,7 +323,8 @@ impl Machine {
     /// period. Only a bucket needs this, because its object can return to an earlier version.
     fn is_watching(&self, now: Instant) -> bool {
         let gap_max = self.lease() * 3 / 4;
-        !self.may_go_back() || self.last_response.is_some_and(|at| now - at <= gap_max)
+        let is_recent = |at: Instant| now - at + self.jumps.since(at) <= gap_max;
+        !self.may_go_back() || self.last_response.is_some_and(is_recent)
     }
 
     /// Returns until when no other site can have a lease, for a site that is just starting to lead in `epoch`.
@@ -395,7 +401,8 @@ impl Machine {
             .as_ref()
             .map_or(&self.others, |leadership| &leadership.required);
         Policy {
-            lease: self.lease_end().map_or(Deadline::Expired, Deadline::At),
+            lease: (self.lease_end())
+                .map_or(Deadline::Expired, |end| Deadline::at(end, self.lease())),
             standbys: if required.is_empty() && !continues {
                 RequiredStandbys::Any
             } else {
@@ -800,7 +807,8 @@ impl Machine {
             return None;
         }
         let mut record = self.new_record(leadership.epoch);
-        let is_sole_home = self.lease_end().max(leadership.sole_home_until) > Some(now);
+        let is_sole_home = (self.lease_end().max(leadership.sole_home_until))
+            .is_some_and(|end| end - now > self.jumps.since(end - self.lease()));
         if self.may_go_back() && !is_sole_home {
             // The lost object may have named a later home, so a home without a lease must not replace it.
             if self.is_object_lost {

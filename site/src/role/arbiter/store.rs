@@ -6,10 +6,10 @@
 //! A bucket needs more care than etcd. Other programs can delete or replace an object, and an object's version is often only a hash
 //! of its contents. So each value is wrapped in an [`Envelope`] with the object's name and a random number.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use meridian_bucket::{ConditionalStore, ObjectVersion, WRITE_INTERVAL};
+use meridian_bucket::{ConditionalStore, Object, ObjectVersion, WRITE_INTERVAL};
 use meridian_format::{Format, FormatError};
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{LeaseId, Revision};
@@ -208,11 +208,20 @@ pub struct Bucket {
     /// the other sites' promises not to take over can renew the home's lease.
     store: Result<Arc<dyn ConditionalStore>, String>,
     last_write: Arc<Mutex<Option<WriteOutcome>>>,
+    /// The conflict of the last write of each object, by its name.
+    conflicts: Arc<Mutex<BTreeMap<String, Conflict>>>,
+}
+
+/// A write that the bucket has answered with 409 or 412. Providers use those for a lost race, and also for a locked object.
+struct Conflict {
+    expected: Option<ObjectVersion>,
+    /// Whether a later read has still found `expected`. Then no other write has won, and the bucket has refused.
+    is_refusal: bool,
 }
 
 struct WriteOutcome {
     time: Instant,
-    /// A conflict is not an error here: it shows that the credentials allow writes.
+    /// A conflict is not an error here, unless a read shows that it was a refusal.
     error: Option<String>,
 }
 
@@ -244,6 +253,7 @@ impl Bucket {
             object: object.to_owned(),
             store,
             last_write: Arc::default(),
+            conflicts: Arc::default(),
         }
     }
 
@@ -262,7 +272,8 @@ impl Bucket {
     pub async fn close(&self) -> Result<(), String> {
         with_timeout(async {
             loop {
-                let found = self.store.clone()?.get(&self.name(Entry::Record)).await?;
+                let found = self.get(&self.name(Entry::Record)).await?;
+                self.refusal().map_or(Ok(()), Err)?;
                 let version = found.map_or(Version::Absent, |found| Version::Object(found.version));
                 let written = self.write(Entry::Record, Some(CLOSED.into()), &version);
                 if written.await?.is_some() {
@@ -275,28 +286,29 @@ impl Bucket {
 
     /// Returns the error of this hub's last write, if that write has failed.
     pub(crate) fn write_error(&self) -> Option<String> {
-        self.last_write.lock().as_ref()?.error.clone()
+        let error = (self.last_write.lock().as_ref()).and_then(|last| last.error.clone());
+        error.or_else(|| self.refusal())
     }
 
-    /// Checks that this hub may write, and updates [`Self::write_error`]. The check is a write whose condition is false. It is
-    /// skipped if a recent write has succeeded.
-    pub(crate) async fn check_access(&self) {
+    /// Checks that the hub named `hub` may write, and updates [`Self::write_error`]. The check is skipped if a recent write has
+    /// succeeded.
+    ///
+    /// It replaces an object of the hub's own. Creating an object would not show enough, because replacing one takes another
+    /// permission in Google Cloud Storage, and is what a locked bucket refuses.
+    pub(crate) async fn check_access(&self, hub: &str) {
+        let name = format!("{}-{hub}-check", self.object);
         let is_confirmed = self.last_write.lock().as_ref().is_some_and(|last| {
             last.error.is_none() && last.time.elapsed() < ACCESS_CHECK_INTERVAL
         });
-        if is_confirmed {
+        if is_confirmed && !self.conflicts.lock().contains_key(&name) {
             return;
         }
-        let impossible = ObjectVersion {
-            e_tag: Some("\"0\"".to_owned()),
-            version: Some("1".to_owned()),
+        let replace = async {
+            let version = self.get(&name).await?.map(|found| found.version);
+            self.put(&name, fastrand::u64(..).to_string().into(), version)
+                .await
         };
-        let name = format!("{}-check", self.object);
-        let write = async {
-            let store = self.store.clone()?;
-            store.put(&name, "{}".into(), Some(impossible)).await
-        };
-        let result = with_timeout(write).await;
+        let result = with_timeout(replace).await;
         self.note_write(result.err());
     }
 
@@ -313,9 +325,56 @@ impl Bucket {
         }
     }
 
+    fn refusal(&self) -> Option<String> {
+        planted!(TakesRefusalsForConflicts, return None);
+        let conflicts = self.conflicts.lock();
+        let (name, _) = conflicts.iter().find(|(_, conflict)| conflict.is_refusal)?;
+        Some(format!(
+            "it refuses to replace {name}, although nothing else has changed that object. \
+             Remove the bucket's immutability policy, retention or legal hold, or use another bucket"
+        ))
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<Object>, String> {
+        let was_conflict = self.conflicts.lock().contains_key(name);
+        let found = self.store.clone()?.get(name).await?;
+        let mut conflicts = self.conflicts.lock();
+        if was_conflict && let Some(conflict) = conflicts.get_mut(name) {
+            conflict.is_refusal =
+                conflict.expected.as_ref() == found.as_ref().map(|found| &found.version);
+            if !conflict.is_refusal {
+                conflicts.remove(name);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn put(
+        &self,
+        name: &str,
+        contents: Bytes,
+        expected: Option<ObjectVersion>,
+    ) -> Result<Option<ObjectVersion>, String> {
+        let store = self.store.clone()?;
+        let result = store.put(name, contents, expected.clone()).await;
+        self.note_write(result.as_ref().err().cloned());
+        let written = result?;
+        let mut conflicts = self.conflicts.lock();
+        let last = conflicts.remove(name);
+        if written.is_none() {
+            let is_refusal = last.is_some_and(|last| last.is_refusal && last.expected == expected);
+            let conflict = Conflict {
+                expected,
+                is_refusal,
+            };
+            conflicts.insert(name.to_owned(), conflict);
+        }
+        Ok(written)
+    }
+
     async fn read(&self, entry: Entry) -> Result<(Contents, Version), String> {
         let name = self.name(entry);
-        let Some(found) = self.store.clone()?.get(&name).await? else {
+        let Some(found) = self.get(&name).await? else {
             return Ok((Contents::Lost, Version::Absent));
         };
         let contents = match found.contents.map(|text| FORMAT.decode(&text)) {
@@ -350,10 +409,8 @@ impl Bucket {
             Version::Object(version) => Some(version.clone()),
             Version::Absent | Version::Key(_) => None,
         };
-        let store = self.store.clone()?;
-        let result = store.put(&envelope.object, text.into(), expected).await;
-        self.note_write(result.as_ref().err().cloned());
-        Ok(result?.map(Version::Object))
+        let written = self.put(&envelope.object, text.into(), expected).await?;
+        Ok(written.map(Version::Object))
     }
 }
 

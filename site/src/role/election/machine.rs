@@ -124,6 +124,13 @@ impl Machine {
         }
     }
 
+    /// Ends this hub's exclusive period earlier if its clock has stood still. `uncounted` returns the time that the clock may have
+    /// missed since a given time. Rule 4 must not rely on a period that the other hubs have seen end.
+    pub(super) fn handle_suspension(&mut self, uncounted: impl Fn(Duration) -> Duration) {
+        let start = self.exclusive_until.saturating_sub(self.timeouts.hub_lease);
+        self.exclusive_until = self.exclusive_until.saturating_sub(uncounted(start));
+    }
+
     pub(super) fn next_read(&self) -> Duration {
         let regular = self.last_sent() + self.timeouts.election_interval;
         let ready_at = self.ready_at.filter(|at| *at > self.last_sent());

@@ -210,7 +210,7 @@ impl Layer for SendDeadline {
             // The call may wait for a connection, and etcd cannot refuse the write of a replaced hub.
             sent.send_by = match exchange.gate.send_deadline() {
                 Deadline::Expired => return Err(CallError::no_connection()),
-                Deadline::At(end) => Some(end),
+                Deadline::At { end, .. } => Some(end),
                 Deadline::Never => None,
             };
             planted!(WriteHasNoDeadline, sent.send_by = None);

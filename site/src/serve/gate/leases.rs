@@ -494,7 +494,7 @@ impl Gate {
         // that lease.
         let cluster = cluster.with_send_by(Arc::new(move || {
             let validity = gate.authority.state().authority.validity();
-            validity.lease.min(validity.election)
+            validity.send_deadline(Duration::ZERO)
         }));
         let mut states = self.authority.subscribe();
         loop {

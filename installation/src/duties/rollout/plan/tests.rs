@@ -45,6 +45,7 @@ fn healthy_hub() -> Facts {
         health: Health::Good,
         stand_ins: Vec::new(),
         is_paused: false,
+        stands_in_for_bucket: false,
         shared_problem: None,
     }
 }
@@ -408,17 +409,19 @@ fn home_tries_each_stand_in_for_a_while_before_it_restarts() {
 }
 
 #[test]
-fn hub_asks_for_no_turn_during_a_pause_or_with_a_password_that_etcd_lacks() {
+fn hub_asks_for_no_turn_during_a_pause_or_without_the_bucket_or_with_a_password_that_etcd_lacks() {
     let now = Instant::now();
     let password = Values::from([(PASSWORD.to_owned(), "new".into())]);
     for (is_paused, reloaded, expected) in [
         (true, Values::new(), TurnRefusal::Paused),
+        (false, Values::new(), TurnRefusal::NoBucket),
         (false, password, TurnRefusal::UnconfirmedPassword),
     ] {
         let mut planner = Planner::new(now);
         planner.handle(Outcome::Reloaded(&Values::new(), &reloaded));
         let facts = Facts {
             is_paused,
+            stands_in_for_bucket: expected == TurnRefusal::NoBucket,
             ..healthy_hub()
         };
         assert!(planner.may_ask_for_turn(&facts));

@@ -1,8 +1,10 @@
 //! Tests the arbiter's state machine with three sites whose clocks drift. The tests of whole sites cannot do that, because they
 //! share Tokio's clock.
 //!
-//! Messages are lost and late, and hubs freeze and are replaced. With a bucket as the arbiter, its object is also deleted, or
-//! replaced with an older version. Two sites must never hold the home's lease at once, and no takeover may lose a revision that
+//! Messages are lost and late, hubs freeze and are replaced, and machines are suspended, which stops their clocks. With a bucket as
+//! the arbiter, its object is also deleted, or replaced with an older version.
+//!
+//! Two sites must never hold the home's lease at once, and no takeover may lose a revision that
 //! clients have seen.
 
 use fastrand::Rng;
@@ -32,6 +34,8 @@ enum Bug {
     ReleasesWithAnyStandby,
     /// The hubs use a bucket with the rules for a cluster.
     TakesABucketForACluster,
+    /// A lease ends only on the monotonic clock.
+    IgnoresTheWallClock,
 }
 
 struct Site {
@@ -44,6 +48,10 @@ struct Site {
     /// The speed of the site's clock, in microseconds per true millisecond.
     rate: u64,
     frozen_until: u64,
+    suspended_until: u64,
+    /// For how many true milliseconds the site's clock has stood still, and how many of them the site has noticed.
+    stopped_ms: (u64, u64),
+    jumps: ClockJumps,
     /// Until when the site is cut off from each other site. Its own index stands for the arbiter.
     cut_until: [u64; 3],
     /// When the site sent its pending request to the arbiter.
@@ -130,6 +138,9 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
             1000 + drift
         },
         frozen_until: 0,
+        suspended_until: 0,
+        stopped_ms: (0, 0),
+        jumps: ClockJumps::default(),
         cut_until: [0; 3],
         request: None,
     });
@@ -160,7 +171,16 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
         }
         let mut homes = 0;
         for (me, site) in sites.iter_mut().enumerate() {
-            let now = start + Duration::from_micros(time * site.rate);
+            let (stopped, noticed) = &mut site.stopped_ms;
+            if time < site.suspended_until {
+                *stopped += STEP_MS;
+                continue;
+            }
+            let now = start + Duration::from_micros((time - *stopped) * site.rate);
+            let length = *stopped - std::mem::replace(noticed, *stopped);
+            if length > 0 && bug != Some(Bug::IgnoresTheWallClock) {
+                site.jumps.record(now, Duration::from_millis(length));
+            }
             let mut outgoing = Vec::new();
             match random.u32(..900) {
                 0 => site.frozen_until = time + random.u64(..4_000),
@@ -170,8 +190,14 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
                     (site.machine, site.request) = (new_machine(me, random.u64(..), now), None);
                     site.set_record(now, site.record.clone());
                 }
+                7 => site.suspended_until = time + random.u64(..6_000),
+                // The wall clock is set, although the machine has been running.
+                8 => site
+                    .jumps
+                    .record(now, Duration::from_millis(random.u64(..6_000))),
                 _ => {}
             }
+            site.machine.jumps = site.jumps;
             let is_running = time >= site.frozen_until;
             let is_due = |(at, to, message): &mut (u64, usize, Message)| {
                 *at <= time && *to == me && (is_running || matches!(message, Message::Request(..)))
@@ -249,7 +275,7 @@ fn run(seed: u64, store: ArbiterKind, bug: Option<Bug>) -> Result<u32, &'static 
             }
 
             let policy = site.machine.policy();
-            if policy.lease.covers(now) {
+            if policy.lease.less(&site.jumps).covers(now) {
                 homes += 1;
                 site.revision = site.revision.next();
                 let standbys = if bug == Some(Bug::ReleasesWithAnyStandby) {
@@ -358,6 +384,7 @@ fn planted_bugs_are_found() {
         (Bug::CountsFromResponse, both, TWO_HOMES),
         (Bug::WritesWithoutCompare, both, TWO_HOMES),
         (Bug::ReleasesWithAnyStandby, both, LOST_WRITE),
+        (Bug::IgnoresTheWallClock, both, TWO_HOMES),
         (Bug::TakesABucketForACluster, &both[1..], TWO_HOMES),
     ] {
         for store in stores {
