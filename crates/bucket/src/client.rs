@@ -1,161 +1,48 @@
 //! Checks a URL and the environment, and builds the client of a directory or a bucket.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-};
+use std::{path::PathBuf, sync::Arc};
 
-use async_trait::async_trait;
-use meridian_runtime::{
-    dns,
-    secrets::hide_secrets,
-    tls::{self, Reloading, TlsError},
-};
+use meridian_runtime::{secrets::hide_secrets, tls};
 use object_store::{
-    Certificate, ClientConfigKey, ClientOptions, Error, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    Error, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
-    client::{
-        DnsError, DnsFuture, DnsResolver, HttpClient, HttpConnector, HttpError, HttpRequest,
-        HttpResponse, HttpService, ReqwestConnector,
-    },
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
     local::LocalFileSystem,
     path::Path,
     prefix::PrefixStore,
 };
-use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
-type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+use crate::{
+    connector::{Connector, PrivateCa, Result},
+    credentials::lasting,
+};
 
-/// The CA of a bucket's server. The server's own certificate will do if it is self-signed.
-#[derive(Clone, Debug)]
-pub enum PrivateCa {
-    /// A PEM file, which is read again when it changes.
-    File(PathBuf),
-    /// PEM text.
-    Pem(String),
-}
-
-/// Trusts the system's CAs. On a system that has none, and next to a private CA, it trusts Mozilla's.
-#[derive(Debug)]
-struct Connector {
-    ca: Option<PrivateCa>,
-}
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let private = match &self.ca {
-            None => return connect_publicly(options),
-            Some(PrivateCa::File(file)) => ReloadingClient::new(file.clone(), options.clone())
-                .map(HttpClient::new)
-                .map_err(|error| error.to_string()),
-            Some(PrivateCa::Pem(text)) => connect_with_pem(text, options)
-                .map(HttpClient::new)
-                .map_err(|error| error.to_string()),
-        };
-        private.map_err(|error| Error::Generic {
-            store: "CA",
-            source: error.into(),
-        })
-    }
-}
-
-fn connect_publicly(options: &ClientOptions) -> object_store::Result<HttpClient> {
-    let mut options = options.clone().with_dns_resolver(Arc::new(Resolver));
-    let connector = ReqwestConnector::default();
-    connector.connect(&options).or_else(|_| {
-        for root in TLS_SERVER_ROOT_CERTS {
-            options = options.with_root_certificate(Certificate::from_der(root)?);
-        }
-        connector.connect(&options)
-    })
-}
-
-fn connect_with_pem(text: &str, options: &ClientOptions) -> Result<reqwest::Client> {
-    let config = tls::client_builder_from_pem(text, TLS_SERVER_ROOT_CERTS)
-        .ok_or("the file contains no usable CA certificate")?
-        .with_no_client_auth();
-    build_client(
-        reqwest::Client::builder().tls_backend_preconfigured(config),
-        options,
-    )
-}
-
-/// Falls back on a server's last addresses. The DNS servers may be in the region whose loss the arbiter has to confirm.
-#[derive(Debug)]
-struct Resolver;
-
-async fn addresses_of(host: String) -> std::result::Result<Vec<SocketAddr>, DnsError> {
-    // The client replaces this port with that of the URL.
-    Ok(dns::resolve(&format!("{host}:0")).await?)
-}
-
-impl DnsResolver for Resolver {
-    fn resolve(&self, host: &str) -> DnsFuture {
-        let found = addresses_of(host.to_owned());
-        Box::pin(async move {
-            let addresses: Vec<IpAddr> = found.await?.iter().map(SocketAddr::ip).collect();
-            Ok(addresses)
-        })
-    }
-}
-
-impl reqwest::dns::Resolve for Resolver {
-    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
-        let found = addresses_of(name.as_str().to_owned());
-        Box::pin(async move {
-            let addresses: reqwest::dns::Addrs = Box::new(found.await?.into_iter());
-            Ok(addresses)
-        })
-    }
-}
-
-/// A client for a server with a private CA. Unlike the library's, it reloads the file and accepts a self-signed certificate.
-#[derive(Debug)]
-struct ReloadingClient(Reloading<reqwest::Client>);
-
-impl ReloadingClient {
-    fn new(ca: PathBuf, options: ClientOptions) -> std::result::Result<Self, TlsError> {
-        let client = Reloading::new(vec![ca.clone()], move || {
-            let config = tls::client_builder(&ca, TLS_SERVER_ROOT_CERTS)?.with_no_client_auth();
-            let builder = reqwest::Client::builder().tls_backend_preconfigured(config);
-            build_client(builder, &options).map_err(|error| {
-                TlsError::new(&ca, error, "check the bucket's settings in the environment")
-            })
-        });
-        client.map(Self)
-    }
-}
-
-fn build_client(
-    mut builder: reqwest::ClientBuilder,
-    options: &ClientOptions,
-) -> Result<reqwest::Client> {
-    let option = |key| options.get_config_value(&key);
-    if let Some(time) = option(ClientConfigKey::Timeout) {
-        builder = builder.timeout(humantime::parse_duration(&time)?);
-    }
-    if let Some(time) = option(ClientConfigKey::ConnectTimeout) {
-        builder = builder.connect_timeout(humantime::parse_duration(&time)?);
-    }
-    if let Some(url) = option(ClientConfigKey::ProxyUrl) {
-        let excluded = option(ClientConfigKey::ProxyExcludes).unwrap_or_default();
-        builder = builder
-            .proxy(reqwest::Proxy::all(url)?.no_proxy(reqwest::NoProxy::from_string(&excluded)));
-    }
-    let allows_http = option(ClientConfigKey::AllowHttp).is_some_and(|value| value == "true");
-    let builder = builder.dns_resolver(Arc::new(Resolver));
-    Ok(builder.https_only(!allows_http).build()?)
-}
-
-#[async_trait]
-impl HttpService for ReloadingClient {
-    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        self.0.current().call(request).await
-    }
-}
+/// Words in an error, and what to do about it.
+const FIXES: [(&str, &str); 6] = [
+    // Without a key in the environment, the library asks EC2's metadata service for the machine's role.
+    (
+        "/latest/api/token",
+        "Outside EC2, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+    ),
+    (
+        "incorrectly configured region",
+        "Add the bucket's region to the URL, as in ?region=eu-west-1",
+    ),
+    (
+        "AuthorizationHeaderMalformed",
+        "Add the bucket's region to the URL, as in ?region=eu-west-1",
+    ),
+    ("with Object Lock", "Remove checksum=none from the URL"),
+    (
+        "x-amz-checksum-sha256",
+        "If the server has no checksums, add checksum=none to the URL's options",
+    ),
+    (
+        "Unable to rename file",
+        "The file system must have hard links. SMB and mounted buckets have none, so name the bucket itself",
+    ),
+];
 
 /// Returns a client that repeats a failed request up to `retries` times. Sends no request.
 ///
@@ -176,23 +63,17 @@ pub fn connect(url: &str, ca: Option<PrivateCa>, retries: usize) -> Result<Arc<d
     let objects: Box<dyn ObjectStore> = match scheme {
         "s3" => {
             let builder = s3(AmazonS3Builder::from_env(), query)?.with_bucket_name(bucket);
-            Box::new(
-                builder
-                    .with_http_connector(connector)
-                    .with_retry(retry)
-                    .build()?,
-            )
+            let builder = builder.with_http_connector(connector).with_retry(retry);
+            let credentials = lasting(builder.clone().build()?.credentials());
+            Box::new(builder.with_credentials(credentials).build()?)
         }
         "gs" | "az" if !query.is_empty() => return Err("only s3:// has options".into()),
         "gs" => {
             let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
             check_endpoint(builder.get_config_value(&GoogleConfigKey::BaseUrl))?;
-            Box::new(
-                builder
-                    .with_http_connector(connector)
-                    .with_retry(retry)
-                    .build()?,
-            )
+            let builder = builder.with_http_connector(connector).with_retry(retry);
+            let credentials = lasting(builder.clone().build()?.credentials());
+            Box::new(builder.with_credentials(credentials).build()?)
         }
         "az" => {
             let builder = MicrosoftAzureBuilder::from_env().with_container_name(bucket);
@@ -200,12 +81,9 @@ pub fn connect(url: &str, ca: Option<PrivateCa>, retries: usize) -> Result<Arc<d
             if let Some(account) = builder.get_config_value(&AzureConfigKey::AccountName) {
                 check_name("account", &account)?;
             }
-            Box::new(
-                builder
-                    .with_http_connector(connector)
-                    .with_retry(retry)
-                    .build()?,
-            )
+            let builder = builder.with_http_connector(connector).with_retry(retry);
+            let credentials = lasting(builder.clone().build()?.credentials());
+            Box::new(builder.with_credentials(credentials).build()?)
         }
         _ => return Err("it must start with file:///, s3://, gs:// or az://".into()),
     };
@@ -225,9 +103,11 @@ pub fn explain(error: &Error, ca_setting: &str) -> String {
     }
     if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
         format!("{text}. Name the server's CA with {ca_setting}")
-    } else if text.contains("/latest/api/token") {
-        // Without a key in the environment, the library asks EC2's metadata service for the machine's role.
-        format!("{text}. Outside EC2, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+    } else if let Some((_, fix)) = FIXES
+        .iter()
+        .find(|(words, _)| format!("{error} {cause}").contains(words))
+    {
+        format!("{text}. {fix}")
     } else {
         tls::describe(&text)
     }
@@ -256,12 +136,25 @@ fn s3(mut builder: AmazonS3Builder, query: &str) -> Result<AmazonS3Builder> {
         ContainerCredentialsFullUri, Endpoint, MetadataEndpoint, Region, S3Endpoint, StsEndpoint,
     };
 
+    let mut has_checksums = true;
     for option in query.split('&').filter(|option| !option.is_empty()) {
         builder = match option.split_once('=') {
             Some(("endpoint", url)) => builder.with_endpoint(url).with_config(S3Endpoint, url),
             Some(("region", region)) => builder.with_region(region),
-            _ => return Err("the only options are endpoint and region".into()),
+            Some(("checksum", "none")) => {
+                has_checksums = false;
+                builder
+            }
+            _ => return Err("the only options are endpoint, region and checksum=none".into()),
         };
+    }
+    // A bucket with Object Lock refuses an upload without a checksum.
+    if has_checksums
+        && builder
+            .get_config_value(&AmazonS3ConfigKey::Checksum)
+            .is_none()
+    {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     for key in [
         Endpoint,
@@ -274,6 +167,11 @@ fn s3(mut builder: AmazonS3Builder, query: &str) -> Result<AmazonS3Builder> {
     }
     if let Some(region) = builder.get_config_value(&Region) {
         check_name("region", &region)?;
+        // The library knows only the domain amazonaws.com.
+        let endpoints = [Endpoint, S3Endpoint].map(|key| builder.get_config_value(&key));
+        if region.starts_with("cn-") && endpoints == [None, None] {
+            builder = builder.with_endpoint(format!("https://s3.{region}.amazonaws.com.cn"));
+        }
     }
     Ok(builder.with_allow_http(true))
 }
@@ -309,6 +207,25 @@ fn check_name(what: &str, name: &str) -> Result {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn uploads_have_a_checksum_and_china_has_its_own_domain() {
+        let value = |query, key| {
+            s3(AmazonS3Builder::new(), query)
+                .unwrap()
+                .get_config_value(&key)
+        };
+        assert_eq!(
+            value("", AmazonS3ConfigKey::Checksum).as_deref(),
+            Some("sha256")
+        );
+        assert_eq!(value("checksum=none", AmazonS3ConfigKey::Checksum), None);
+        assert_eq!(value("region=eu-west-1", AmazonS3ConfigKey::Endpoint), None);
+        assert_eq!(
+            value("region=cn-north-1", AmazonS3ConfigKey::Endpoint).as_deref(),
+            Some("https://s3.cn-north-1.amazonaws.com.cn")
+        );
+    }
 
     #[test]
     fn a_wrong_option_is_named() {

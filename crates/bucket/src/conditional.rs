@@ -12,7 +12,10 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, memory::InMemory
 
 pub use object_store::UpdateVersion as ObjectVersion;
 
-use crate::client::{PrivateCa, connect, explain};
+use crate::{
+    client::{connect, explain},
+    connector::PrivateCa,
+};
 
 /// Whoever can write to the bucket could otherwise make a reader download gigabytes.
 const OBJECT_BYTES_MAX: u64 = 4 << 10;

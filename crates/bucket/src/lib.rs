@@ -5,8 +5,11 @@
 
 mod client;
 mod conditional;
+mod connector;
+mod credentials;
 mod probe;
 
-pub use client::{PrivateCa, connect, explain};
+pub use client::{connect, explain};
 pub use conditional::{ConditionalStore, Object, ObjectVersion, in_memory, open};
+pub use connector::PrivateCa;
 pub use probe::{WRITE_INTERVAL, probe};

@@ -38,6 +38,16 @@ async fn with_timeout<T>(request: impl Future<Output = Result<T, String>>) -> Re
 async fn run_steps(store: &dyn ConditionalStore, name: &str) -> Result<(), String> {
     // Without the right to list its bucket, S3 reports a missing object as forbidden.
     with_timeout(store.get(name)).await?;
+    let absent = ObjectVersion {
+        e_tag: Some("\"0\"".to_owned()),
+        version: Some("1".to_owned()),
+    };
+    let replaced = with_timeout(store.put(name, random_text(), Some(absent))).await?;
+    if replaced.is_some() {
+        return Err(unsafe_because(
+            "it has accepted a write that required a version of a missing object",
+        ));
+    }
     let (first, _) = compete(store, name, None).await?;
     sleep(WRITE_INTERVAL).await;
     let (_, winner) = compete(store, name, Some(first.clone())).await?;
@@ -67,7 +77,8 @@ async fn compete(
         .map(|text| with_timeout(store.put(name, text.clone(), expected.clone())));
     let results = join_all(writes).await;
     let mut winners = Vec::new();
-    let mut failure = "it has refused a write whose condition was true".to_owned();
+    let mut failure = "it has refused a write whose condition was true. The bucket is immutable, or its server does not \
+                       understand If-Match, like older releases of Ceph. Use another bucket, or a witness".to_owned();
     for (result, text) in results.into_iter().zip(texts) {
         match result {
             Ok(Some(version)) => winners.push((version, text)),
@@ -109,6 +120,8 @@ mod tests {
     enum Defect {
         IgnoresIfMatch,
         IgnoresIfNoneMatch,
+        /// Like MinIO before its release of 2025-09-06.
+        IgnoresIfMatchWithoutObject,
         /// It checks the condition, and writes a moment later.
         ChecksBeforeWriting,
     }
@@ -134,8 +147,9 @@ mod tests {
             expected: Option<ObjectVersion>,
         ) -> Result<Option<ObjectVersion>, String> {
             let is_checked = match self.1 {
-                Defect::IgnoresIfMatch => expected.is_none(),
+                Defect::IgnoresIfMatch => expected.is_none() || self.version(name).await?.is_none(),
                 Defect::IgnoresIfNoneMatch => expected.is_some(),
+                Defect::IgnoresIfMatchWithoutObject => self.version(name).await?.is_some(),
                 Defect::ChecksBeforeWriting => true,
             };
             if is_checked && self.version(name).await? != expected {
@@ -155,13 +169,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_store_with_a_compare_and_swap_passes() {
         assert_eq!(probe(&*in_memory()).await, Ok(()));
-        for defect in [
-            Defect::IgnoresIfMatch,
-            Defect::IgnoresIfNoneMatch,
-            Defect::ChecksBeforeWriting,
+        for (defect, expected) in [
+            (Defect::IgnoresIfMatch, "3 of 3 competing"),
+            (Defect::IgnoresIfMatchWithoutObject, "a missing object"),
+            (Defect::IgnoresIfNoneMatch, "3 of 3 competing"),
+            (Defect::ChecksBeforeWriting, "3 of 3 competing"),
         ] {
             let error = probe(&Defective(in_memory(), defect)).await.unwrap_err();
-            assert!(error.contains("3 of 3 competing"), "{defect:?}: {error}");
+            assert!(error.contains(expected), "{defect:?}: {error}");
         }
     }
 }
