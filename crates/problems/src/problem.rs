@@ -138,6 +138,7 @@ pub enum Problem {
     // The archive.
     ArchiveBroken,
     ArchiveBehind { seconds: u64 },
+    ArchiveFull { error: String },
     ArchiveNotListed,
     ArchiveOwned { owner: String },
     ArchiveFailed { activity: String, error: String },

@@ -588,6 +588,10 @@ impl Problem {
             ArchiveBehind { seconds } => only(&format!(
                 "the archive lacks the writes of the last {seconds} s"
             )),
+            ArchiveFull { error } => with_fix(
+                &format!("the archive is full: {error}"),
+                "Give it more space, or shorten archive.retention.",
+            ),
             ArchiveNotListed => {
                 only("the archive cannot be listed in time, so it may not be restorable")
             }

@@ -13,9 +13,9 @@ use crate::{
     clock::Clock,
     format::{Header, RESTORED, log_name},
     owner::{Claim, claim},
-    session::{Context, End, FLUSH_INTERVAL, HEARTBEAT, STORE_LOG, Session},
+    session::{Context, End, FLUSH_INTERVAL, HEARTBEAT, Session},
     source::{Comparison, Source},
-    status::{AUDIT_INTERVAL, ArchiveStatus},
+    status::{AUDIT_INTERVAL, ArchiveStatus, STORE_LOG},
     store::{ArchiveError, MISSING, Result, Store},
 };
 
@@ -38,8 +38,8 @@ struct Turn {
     was_displaced: bool,
     /// How often that has happened in quick succession, and when it last did.
     displacements: Option<(u32, Instant)>,
-    /// The home no longer has the log after this revision.
-    compacted: Option<i64>,
+    /// The log after this revision cannot be archived.
+    gap: Option<i64>,
     /// Whether another owner was seen to write. The loss of its newest objects must not make it look dead.
     was_refused: bool,
 }
@@ -158,15 +158,14 @@ impl Archiver {
             turn.takes_over = self.stand_by(head.clone(), grace.min(TAKEOVER_MAX)).await?;
             return Ok(());
         }
-        let first = self
-            .first_link(&catalog, &found, turn.compacted.take())
-            .await?;
-        tracing::info!(
-            after = first.header.after,
-            needs_snapshot = first.header.is_break,
-            "archiving the log"
-        );
-        let end = match Session::open(cx, first).await? {
+        let gap = turn.gap.take();
+        let opened =
+            async { Session::open(cx, self.first_link(&catalog, &found, gap).await?).await };
+        let opened = opened.await;
+        if matches!(opened, Err(ArchiveError::Unavailable(_))) && !inherits {
+            cx.make_room(&catalog).await;
+        }
+        let end = match opened? {
             None => End::Displaced,
             Some(session) => tokio::select! {
                 biased;
@@ -184,7 +183,7 @@ impl Archiver {
                 let count = turn.recent_displacements().map_or(0, |count| count + 1);
                 turn.displacements = Some((count.min(8), Instant::now()));
             }
-            End::Compacted(after) => turn.compacted = Some(after),
+            End::Gap(after) => turn.gap = Some(after),
             End::Failed(error) => return Err(error),
         }
         Ok(())
@@ -195,7 +194,7 @@ impl Archiver {
         &self,
         catalog: &Catalog,
         found: &Comparison,
-        compacted: Option<i64>,
+        gap: Option<i64>,
     ) -> Result<Link> {
         let cx = &self.0;
         let compared = cx.clock.lock().compared;
@@ -204,11 +203,16 @@ impl Archiver {
             let bucket_ms = cx.archive.store.now_ms().await?;
             cx.clock.lock().compare(bucket_ms, started);
         }
-        let mut header = first_header(catalog, found, compacted, cx);
+        let mut header = first_header(catalog, found, gap, cx);
         let state = (cx.source.installation)();
         header.installation = cx
             .store_installation(state.as_deref(), header.installation)
             .await?;
+        tracing::info!(
+            after = header.after,
+            needs_snapshot = header.is_break,
+            "archiving the log"
+        );
         Ok(Link {
             first: catalog.end + 1,
             last: catalog.end + 1,
@@ -285,12 +289,7 @@ impl Archiver {
 }
 
 /// Returns the object with which a session starts. It says how the session's revisions relate to the earlier ones.
-fn first_header(
-    catalog: &Catalog,
-    found: &Comparison,
-    compacted: Option<i64>,
-    cx: &Context,
-) -> Header {
+fn first_header(catalog: &Catalog, found: &Comparison, gap: Option<i64>, cx: &Context) -> Header {
     let head = catalog.chain.last();
     let number = catalog.end + 1;
     let new = Header {
@@ -300,6 +299,7 @@ fn first_header(
     let mut header = head
         .map_or(&new, |head| &*head.header)
         .successor(&cx.clock.lock());
+    header.uptime_ms += cx.tracker.lock().head_age().as_millis() as u64;
     header.writer.clone_from(&cx.source.node);
     header.owner = cx.source.owner.as_ref().map(|owner| owner.id);
     header.cluster_id = found.cluster_id;
@@ -312,7 +312,7 @@ fn first_header(
         header.probes.retain(|probe| probe.revision <= found.kept);
         header.last = found.kept;
     }
-    if !found.continues || compacted == Some(header.last) {
+    if !found.continues || gap == Some(header.last) {
         (header.epoch, header.last) = (found.position.epoch, found.position.revision.get());
         header.is_break = true;
         header.probes.clear();

@@ -25,7 +25,7 @@ pub struct Window {
     pub last: i64,
     /// A time at which the home had `first`, in Unix milliseconds.
     pub from_ms: u64,
-    /// When its last object was written.
+    /// The time up to which it has every write.
     pub until_ms: u64,
 }
 
@@ -66,6 +66,13 @@ impl Run {
         &self.links[self.links.len() - 1]
     }
 
+    /// The last object at whose time the run had every write. Later objects may only mark the start of a session.
+    pub(crate) fn complete(&self) -> &Link {
+        let mut links = self.links.iter().map(|(link, _)| link);
+        let complete = links.rfind(|link| link.header.is_complete());
+        complete.unwrap_or(&self.links[0].0)
+    }
+
     /// Each object with users, and the first link that refers to it.
     pub(crate) fn users(&self) -> Vec<(&Link, &UsersObject)> {
         let mut all: Vec<_> = self
@@ -81,12 +88,12 @@ impl Run {
     pub(crate) fn window(&self) -> Option<Window> {
         let failed = self.snapshots.iter().rfind(|snapshot| snapshot.differs);
         let base = failed.or(self.snapshots.first())?;
-        let (link, last) = self.end();
+        let (_, last) = self.end();
         let mut window = Window {
             first: base.revision,
             last: *last,
             from_ms: base.time_ms,
-            until_ms: link.header.time_ms,
+            until_ms: self.complete().header.time_ms.max(base.time_ms),
         };
         let users = self.users();
         if let Some(lost) = users

@@ -48,7 +48,7 @@ pub(crate) struct Header {
     /// For how long archivers have written this chain, in monotonic time. Retention and snapshots go by this.
     #[serde(rename = "uptime_ms")]
     pub(crate) uptime_ms: u64,
-    /// Whether the archiver had caught up with the revisions from before its session.
+    /// Whether the chain had all revisions that were made before `time_ms`, apart from those that were on their way.
     #[serde(rename = "is_current")]
     pub(crate) is_current: bool,
     /// When the first and the last of the merged objects were written, in Unix milliseconds.
@@ -315,5 +315,11 @@ impl Header {
             snapshots: Vec::new(),
             ..self.clone()
         }
+    }
+
+    /// Whether the chain up to here has the home's state at `time_ms`. An object that begins a break names the home's revision.
+    pub(crate) fn is_complete(&self) -> bool {
+        planted!(CompleteUpToEveryObject, return true);
+        self.is_current || self.is_break
     }
 }

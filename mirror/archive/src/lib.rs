@@ -22,6 +22,7 @@ mod past;
 mod polls;
 mod replay;
 mod restore;
+mod retention;
 mod session;
 #[cfg(test)]
 mod simulation;

@@ -69,7 +69,7 @@ pub struct Plan {
     /// The installation's newest state. It contains secrets.
     #[serde(skip)]
     pub installation: Option<String>,
-    /// The archive's newest auth revision and users, if they have authentication enabled and are not the image's.
+    /// The archive's newest auth revision and users, unless they are the image's or would turn its authentication off.
     #[serde(skip)]
     pub newest_users: Option<(u64, Users)>,
     /// The revision at which the new cluster starts.
@@ -257,7 +257,9 @@ impl Archive {
             if let Some(name) = copies.get(&users.digest) {
                 let stored = self.store.get::<()>(name).await?.1.users;
                 plan.newest_users = stored
-                    .filter(|(_, newest)| newest.inventory.enabled && newest != restored)
+                    .filter(|(_, newest)| {
+                        newest.inventory.enabled >= restored.inventory.enabled && newest != restored
+                    })
                     .map(|(auth_revision, newest)| (auth_revision + AUTH_BUMP, newest));
                 break;
             }
@@ -275,13 +277,20 @@ impl Archive {
     ) -> Result<(Plan, Image)> {
         let runs = catalog.runs(until);
         let url = &self.store.url;
-        let end = runs.last().map(|run| run.end());
-        let (end, last) = end
+        if until != u64::MAX && !catalog.branches().contains(&until) {
+            let contents = contents(catalog, u64::MAX);
+            return Err(ArchiveError::Invalid(format!(
+                "--branch {until} is not in {url}; {contents}"
+            )));
+        }
+        let newest = (runs.last())
             .ok_or_else(|| ArchiveError::Invalid(format!("{url} has no archive. Check the URL")))?;
+        let (end, last) = newest.end();
         // An unusable object at the end may have any revision and any time.
         let is_complete = end.last >= catalog.end.min(until);
         let timeline = Timeline::new(&self.store, &runs);
-        let end_ms = *timeline.bounds(end, end.header.time_ms).start();
+        let complete = newest.complete();
+        let end_ms = *timeline.bounds(complete, complete.header.time_ms).start();
         let (what, revision) = match target {
             Target::Latest => (
                 "the newest revision".to_owned(),
@@ -395,7 +404,10 @@ impl Archive {
         };
 
         self.add_newest_users(catalog, &users, &mut plan).await?;
-        if matches!(target, Target::Time(_) | Target::Ago(_)) && *time.end() > end_ms {
+        if matches!(target, Target::Time(_) | Target::Ago(_))
+            && *time.end() > end_ms
+            && revision == *last
+        {
             plan.warnings
                 .push(format!("the archive ends at {}", format_time(end_ms)));
         }

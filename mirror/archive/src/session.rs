@@ -30,7 +30,7 @@ use crate::{
         UsersObject, data_name, digest_of, log_name, parse_log_name,
     },
     source::{HOME_TIMEOUT, Source, leases},
-    status::Tracker,
+    status::{STORE_DATA, STORE_LOG, Tracker},
     store::{ArchiveError, Result},
 };
 
@@ -47,10 +47,10 @@ const TTL_CACHE_TIME: Duration = Duration::from_secs(2);
 const AUTHOR_DELAY: Duration = Duration::from_millis(250);
 /// After this time, a listing leaves the remaining objects for the next one to check.
 const CHECK_TIME: Duration = Duration::from_secs(2);
+/// An archive that lags by more than this is not complete up to the time of its newest object.
+const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The size of an entry of [`Body::listed`].
 pub(crate) const LISTED_BYTES: usize = 24;
-
-pub(crate) const STORE_LOG: &str = "store the log";
 
 /// What all sessions of an archiver share.
 pub(crate) struct Context {
@@ -72,8 +72,8 @@ pub(crate) struct Context {
 pub(crate) enum End {
     /// Another archiver has appended.
     Displaced,
-    /// The home no longer has the log after this revision.
-    Compacted(i64),
+    /// The log after this revision cannot be archived: the home has compacted it, or it does not fit into the bucket.
+    Gap(i64),
     Failed(ArchiveError),
 }
 
@@ -172,7 +172,7 @@ impl<'a> Session<'a> {
         let mut backoff = Backoff::new(FLUSH_INTERVAL / 4, HEARTBEAT / 4);
         loop {
             let result = self.cx.archive.store.create(name, sealed).await;
-            self.cx.tracker.lock().record("store a snapshot", &result);
+            self.cx.tracker.lock().record(STORE_DATA, &result);
             match result {
                 Ok(_) => return,
                 Err(_) => backoff.pause().await,
@@ -191,7 +191,7 @@ impl<'a> Session<'a> {
         let mut epoch = start.epoch;
         let mut last = start.revision;
         let end = |error, last: Revision| match error {
-            LogError::Compacted { .. } => End::Compacted(last.get()),
+            LogError::Compacted { .. } => End::Gap(last.get()),
             error => End::Failed(ArchiveError::Home(error.to_string())),
         };
         let follower = Follower::open(&*source.log, last.next(), Some(epoch), HOME_TIMEOUT).await;
@@ -285,7 +285,7 @@ impl<'a> Session<'a> {
                 AgesByTheWallClock,
                 header.uptime_ms = crate::clock::wall_ms()
             );
-            header.is_current = header.last >= old.get();
+            header.is_current = header.last >= old.get() && self.has_kept_up(started);
             let sealed = store.seal(&name, &header, body).await;
             let mut backoff = Backoff::new(FLUSH_INTERVAL / 4, HEARTBEAT / 4);
             loop {
@@ -319,6 +319,15 @@ impl<'a> Session<'a> {
                 }
             }
         }
+    }
+
+    /// Whether, at `now`, no revision has been waiting for long, and the home has recently shown that it can be reached.
+    fn has_kept_up(&self, now: Instant) -> bool {
+        let is_recent = |at: Instant| now - at < DELAY_MAX;
+        let queue = self.queue.lock();
+        queue.end.is_none()
+            && queue.users_read.is_some_and(is_recent)
+            && queue.commits.front().is_none_or(|next| is_recent(next.at))
     }
 
     /// Returns false if another archiver has used the number.
@@ -545,6 +554,17 @@ impl Context {
             .create(&name, &store.seal(&name, &(), body).await)
             .await?;
         Ok(Some(InstallationObject { id, digest }))
+    }
+
+    /// Leaves a damaged object out of the next catalog, so that a new snapshot follows it.
+    pub(crate) fn note_damage<T>(&self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(ArchiveError::Damaged(name, problem)) => {
+                self.damage.lock().insert(name, problem);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     /// Whether the last listing found an object with users or with the installation's state unusable.

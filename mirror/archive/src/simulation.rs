@@ -27,6 +27,8 @@ thread_local! {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Bug {
     AgesByTheWallClock,
+    AgesOnlyWithNewObjects,
+    CompleteUpToEveryObject,
     DropsLeases,
     FollowsTheWallClock,
     IgnoresTheBucketsClock,
@@ -294,6 +296,11 @@ fn lost_revisions_are_only_in_their_branch() {
                 .await
                 .is_err_and(|error| error.to_string().contains("--branch"))
         );
+        let unknown = world
+            .archive
+            .restore(Target::Latest, Some(999_999), &|_, _| ())
+            .await;
+        assert!(unknown.is_err_and(|error| error.to_string().contains("--branch 999999 is not")));
     });
 }
 
@@ -321,6 +328,76 @@ fn an_emptied_bucket_is_reported_and_filled_again() {
             assert!(!world.status().is_restorable);
         });
     }
+}
+
+#[test]
+fn a_full_bucket_is_named_and_frees_itself() {
+    for restarts in [false, true] {
+        simulate(1, async |world| {
+            world.start("a");
+            world.check().await;
+            for _ in 0..10 {
+                world.burst().await;
+            }
+            sleep(world.retention / 2).await;
+            world.bucket.leave_free(0);
+            world.work(8).await;
+            if restarts {
+                world.start("a");
+            }
+            sleep(secs(30)).await;
+            let problems = Problem::join(&world.status().problems);
+            assert!(problems.contains("the archive is full"), "{problems}");
+            sleep(world.retention * 2).await;
+            world.check().await;
+        });
+    }
+}
+
+#[test]
+fn a_full_bucket_keeps_its_last_state() {
+    simulate(1, async |world| {
+        world.start("a");
+        world.start("b");
+        world.work(40).await;
+        world.check().await;
+        let archived = world.etcd.revision();
+        world.bucket.faults.lock().capacity = Some(0);
+        for _ in 0..12 {
+            world.work(2).await;
+            sleep(world.retention / 4).await;
+            let (plan, _) = world.restore(Target::Latest).await.unwrap();
+            assert_eq!(plan.revision, archived);
+            assert!(!world.status().is_damaged, "{:?}", world.status());
+        }
+        world.bucket.faults.lock().capacity = None;
+        world.check().await;
+    });
+}
+
+#[test]
+fn a_restart_does_not_hide_that_the_archive_lacks_writes() {
+    simulate(1, async |world| {
+        world.retention = Duration::from_hours(168);
+        world.start("a");
+        world.check().await;
+        world.bucket.leave_free(4_000);
+        world.burst().await;
+        sleep(secs(5)).await;
+        let time_ms = true_ms();
+        sleep(secs(5)).await;
+        world.start("a");
+        sleep(secs(20)).await;
+        let (plan, _) = world.restore(Target::Time(time_ms)).await.unwrap();
+        assert!(plan.revision < world.etcd.revision());
+        assert!(
+            plan.warnings.concat().contains("the archive ends at"),
+            "{plan:?}"
+        );
+        for windows in [plan.windows, world.status().windows] {
+            assert!(windows.last().unwrap().until_ms < time_ms);
+        }
+    });
 }
 
 #[test]
@@ -383,7 +460,15 @@ fn a_check_names_the_step_that_fails() {
 
 #[test]
 fn planted_bugs_are_found() {
-    let cases: [(Bug, fn()); 8] = [
+    let cases: [(Bug, fn()); 10] = [
+        (
+            Bug::AgesOnlyWithNewObjects,
+            a_full_bucket_is_named_and_frees_itself,
+        ),
+        (
+            Bug::CompleteUpToEveryObject,
+            a_restart_does_not_hide_that_the_archive_lacks_writes,
+        ),
         (
             Bug::AgesByTheWallClock,
             retention_keeps_its_window_and_no_more_while_clocks_step,

@@ -28,6 +28,11 @@ pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(15);
 const LISTING_AGE_MAX: Duration = Duration::from_secs(35);
 const WINDOWS_MAX: usize = 32;
 
+/// Activities of an archiver, in the words with which the status reports their errors.
+pub(crate) const STORE_LOG: &str = "store the log";
+pub(crate) const STORE_DATA: &str = "store a snapshot";
+pub(crate) const TIDY: &str = "merge or delete old objects";
+
 /// The archive, as one node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -87,6 +92,8 @@ impl ArchiveStatus {
 pub(crate) struct Tracker {
     status: ArchiveStatus,
     archived: Position,
+    /// The id of the newest object, and when it was first seen.
+    head: Option<(u64, Instant)>,
     /// A position of the replica that the archive has not reached, and since when.
     pending: Option<(Position, Instant)>,
     /// The last error of each activity, and since when it has failed.
@@ -108,6 +115,12 @@ impl Tracker {
     pub(crate) fn observe_catalog(&mut self, catalog: &Catalog, retention: Duration) {
         let runs = catalog.runs(u64::MAX);
         let head = catalog.chain.last();
+        let is_same_head = self.head.map(|(id, _)| id) == head.map(|head| head.header.id);
+        let waited_ms = if is_same_head {
+            self.head_age().as_millis() as u64
+        } else {
+            0
+        };
         let status = &mut self.status;
         let oldest = status.windows.first().map(|window| window.first);
         status.windows = windows(&runs);
@@ -126,7 +139,9 @@ impl Tracker {
         let base = runs.iter().find_map(|run| run.snapshots.first());
         let cut = head.and_then(|head| head.header.cuts.last().copied());
         let is_full = base.zip(head).is_some_and(|(base, head)| {
-            base.uptime_ms + retention.as_millis() as u64 <= head.header.uptime_ms
+            // Objects also expire while none can be added, and another node may have waited for longer than this one.
+            base.uptime_ms + retention.as_millis() as u64 <= head.header.uptime_ms + waited_ms
+                || self.errors.contains_key(STORE_LOG)
         });
         if let Some(oldest) = oldest
             && base.is_none_or(|base| base.revision > oldest)
@@ -155,13 +170,29 @@ impl Tracker {
     pub(crate) fn observe_head(&mut self, Link { header, .. }: &Link) {
         self.status.writer.clone_from(&header.writer);
         self.archived = header.position();
+        self.head.take_if(|(id, _)| *id != header.id);
+        self.head.get_or_insert((header.id, Instant::now()));
         self.skew_ms = header.clock.skew_ms;
         let window = self.status.windows.last_mut();
         if let Some(window) = window
             && self.status.is_restorable
         {
-            (window.last, window.until_ms) = (header.last, header.time_ms);
+            window.last = header.last;
+            if header.is_complete() {
+                window.until_ms = header.time_ms;
+            }
         }
+    }
+
+    /// For how long the newest object has been the newest, as far as this node has seen.
+    pub(crate) fn head_age(&self) -> Duration {
+        self.head.map_or(Duration::ZERO, |(_, seen)| seen.elapsed())
+    }
+
+    /// Returns for how long the bucket has been failing `activity`.
+    pub(crate) fn failing_for(&self, activity: &str) -> Option<Duration> {
+        let (error, since) = self.errors.get(activity)?;
+        matches!(error, ArchiveError::Unavailable(_)).then(|| since.elapsed())
     }
 
     pub(crate) fn is_damaged(&self, name: &str) -> bool {
@@ -222,6 +253,7 @@ impl Tracker {
             is_restorable = false;
             problems.push(Problem::ArchiveNotListed);
         }
+        let mut full = None;
         for (activity, (error, since)) in &self.errors {
             let grace = if matches!(error, ArchiveError::Home(_)) {
                 HOME_GRACE
@@ -236,6 +268,8 @@ impl Tracker {
                 problems.push(Problem::ArchiveOwned {
                     owner: owner.to_string(),
                 });
+            } else if since.elapsed().max(lag) > grace && error.is_full() {
+                full.get_or_insert_with(|| error.to_string());
             } else if since.elapsed().max(lag) > grace {
                 problems.push(Problem::ArchiveFailed {
                     activity: (*activity).to_owned(),
@@ -243,6 +277,7 @@ impl Tracker {
                 });
             }
         }
+        problems.extend(full.map(|error| Problem::ArchiveFull { error }));
         let mut damage = Vec::new();
         if let Some((objects, found)) = &self.damage
             && found.elapsed() < REPORTED

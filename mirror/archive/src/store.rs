@@ -65,6 +65,15 @@ pub(crate) const CONCURRENT_REQUESTS: usize = 16;
 /// Words with which buckets say that an object is too young to be deleted.
 const LOCKED: [&str; 4] = ["retention", "immutable", "object lock", "worm protected"];
 
+/// Words with which file systems and S3 servers say that there is no space left.
+const FULL: [&str; 5] = [
+    "no space left",
+    "quota exceeded",
+    "quotaexceeded",
+    "storagefull",
+    "insufficient storage",
+];
+
 pub(crate) const MISSING: &str = "is missing";
 pub(crate) const FOREIGN: &str = "belongs to another archive";
 pub(crate) const ALTERED: &str = "is truncated or altered, or was written with another key";
@@ -95,6 +104,11 @@ pub enum ArchiveError {
 impl ArchiveError {
     pub(crate) fn in_step(self, step: &str) -> Self {
         Self::Unavailable(format!("failed to {step}: {self}"))
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        let text = self.to_string().to_lowercase();
+        FULL.iter().any(|words| text.contains(words))
     }
 
     pub(crate) fn from_panic(panic: Box<dyn Any + Send>) -> Self {
@@ -140,11 +154,12 @@ impl Store {
         let contents = Reloading::new(vec![file.clone()], move || {
             let unusable = |problem| TlsError::new(&file, problem, "name the archive's key");
             let contents = fs::read(&file).map_err(|error| unusable(error.to_string()))?;
+            let contents = decode_keys(&contents);
             check_key(&contents).map_err(unusable)?;
             Ok(contents)
         });
         let contents = contents
-            .map_err(|error| ArchiveError::Invalid(format!("cannot use the key {error}")))?;
+            .map_err(|error| ArchiveError::Invalid(format!("cannot use the key: {error}")))?;
         let store = Self::with_key(url, Some(&contents.current()), ca)?;
         Ok(Self {
             key_file: Arc::new(move || contents.current()),
@@ -154,6 +169,8 @@ impl Store {
 
     /// Like [`Self::open`], with the contents of a key file.
     pub fn with_key(url: &str, key: Option<&[u8]>, ca: Option<&Path>) -> Result<Self> {
+        let key = key.map(decode_keys);
+        let key = key.as_deref();
         if let Some(Err(problem)) = key.map(check_key) {
             return Err(ArchiveError::Invalid(format!(
                 "cannot use the key: {problem}"
@@ -398,6 +415,16 @@ impl Store {
     }
 }
 
+/// Returns the contents of a key file without their byte-order mark, as UTF-8. A file that is not text is a key as it is.
+///
+/// The bytes of a marked file remain a former key, because release 0.5.0 has sealed objects with them.
+fn decode_keys(file: &[u8]) -> Vec<u8> {
+    match meridian_runtime::text::decode(file) {
+        Ok(text) if text.as_bytes() != file => [text.as_bytes(), FORMER_KEY, file].concat(),
+        Ok(_) | Err(_) => file.to_vec(),
+    }
+}
+
 /// Returns the current key in a key file, followed by the former ones.
 fn split_keys(mut file: &[u8]) -> Vec<&[u8]> {
     let mut keys = Vec::new();
@@ -503,6 +530,24 @@ mod tests {
         new.get::<()>("later").await?;
         let stolen = old.get::<()>("later").await;
         assert!(matches!(stolen, Err(ArchiveError::Damaged(_, ALTERED))));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn key_file_from_windows_opens_what_its_text_or_its_bytes_have_sealed() -> Result {
+        let marked = "\u{feff}new\r\nformer old\r\n";
+        let wide: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [marked.as_bytes(), &wide] {
+            for sealed_with in [&b"new"[..], b"old", file] {
+                let objects = Arc::new(InMemory::new());
+                Store::new("", objects.clone(), Some(sealed_with))
+                    .create_empty("object")
+                    .await?;
+                Store::new("", objects, Some(&decode_keys(file)))
+                    .get::<()>("object")
+                    .await?;
+            }
+        }
         Ok(())
     }
 

@@ -171,9 +171,9 @@ impl<'a> Timeline<'a> {
                     return Ok(Some((link.header.after + count as i64, true)));
                 }
             }
-            let (end, last) = run.end();
-            // The object that starts a session is written before the revisions that the session has missed.
-            let is_covered = end.header.is_current && is_later(end, end.header.time_ms);
+            let ((_, last), complete) = (run.end(), run.complete());
+            let is_covered =
+                complete.header.is_current && is_later(complete, complete.header.time_ms);
             return Ok(Some((*last, newer_runs == 0 || is_covered)));
         }
         Ok(None)

@@ -1,4 +1,4 @@
-//! Watches the bucket, takes snapshots, tests restores, merges small objects and deletes old ones.
+//! Watches the bucket, takes snapshots, tests restores and merges small objects.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_runtime::Backoff;
 use meridian_standby::reserved;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::{
     catalog::{Catalog, Link, Run},
@@ -17,14 +17,14 @@ use crate::{
     },
     session::{End, FLUSH_INTERVAL, Session, size},
     source::{leases, within},
-    status::AUDIT_INTERVAL,
-    store::{ArchiveError, CONCURRENT_REQUESTS, FOREIGN, MISSING, Result},
+    status::{AUDIT_INTERVAL, STORE_DATA, STORE_LOG, TIDY},
+    store::{ArchiveError, CONCURRENT_REQUESTS, MISSING, Result},
 };
 
 /// A snapshot is due when the log after the last one exceeds that snapshot's size and this. That bounds the time of a
 /// restore, and snapshots take at most half of the archive.
 const LOG_BYTES_MIN: usize = 256 << 20;
-/// The time until a failed test is repeated, and until an object that the chain does not refer to is deleted.
+/// The time until a failed test is repeated.
 const HOUR: Duration = Duration::from_hours(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a test waits for the home's users and leases to reach the chain.
@@ -70,6 +70,16 @@ impl Session<'_> {
             {
                 self.repair.notify_one();
             }
+            let [log, data] = [STORE_LOG, STORE_DATA]
+                .map(|activity| self.cx.tracker.lock().failing_for(activity));
+            if log.or(data).is_some() {
+                self.cx.make_room(&catalog).await;
+            }
+            // Only the last snapshot and its log are left then, and they expire only after a newer snapshot. The revisions that
+            // wait are past the retention themselves, so the space that is left goes to the present state.
+            if log.is_some_and(|time| time >= self.cx.retention) {
+                return End::Gap(head.header.last);
+            }
         }
     }
 
@@ -92,7 +102,7 @@ impl Session<'_> {
     async fn upkeep_once(&self) -> Result {
         let head = self.head.borrow().clone();
         let mut catalog = self.catalog().await?;
-        let mut runs = catalog.runs(u64::MAX);
+        let runs = catalog.runs(u64::MAX);
         if let Some(run) = runs.last().filter(|run| self.needs_snapshot(run)) {
             let snapshot = if run.snapshots.is_empty() {
                 self.snapshot(&head, run, None).await?
@@ -106,18 +116,15 @@ impl Session<'_> {
             );
             self.commit(snapshot).await;
             catalog = self.catalog().await?;
-            runs = catalog.runs(u64::MAX);
         }
         // A bucket with an object lock refuses deletions for a while. That must not cause more snapshots.
         let tidied = async {
             let merged = self.merge(&catalog).await;
-            self.delete(&catalog, &runs).await.and(merged)
+            let uptime_ms = self.head.borrow().header.uptime_ms;
+            self.cx.delete(&catalog, uptime_ms).await.and(merged)
         };
         let result = tidied.await;
-        self.cx
-            .tracker
-            .lock()
-            .record("merge or delete old objects", &result);
+        self.cx.tracker.lock().record(TIDY, &result);
         Ok(())
     }
 
@@ -128,17 +135,6 @@ impl Session<'_> {
             self.cx.tracker.lock().observe_head(&self.head.borrow());
         }
         Ok(catalog)
-    }
-
-    /// Leaves a damaged object out of the next catalog, so that a new snapshot follows it.
-    fn note_damage<T>(&self, result: Result<T>) -> Result<Option<T>> {
-        match result {
-            Err(ArchiveError::Damaged(name, problem)) => {
-                self.cx.damage.lock().insert(name, problem);
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
     }
 
     fn needs_snapshot(&self, run: &Run) -> bool {
@@ -388,7 +384,7 @@ impl Session<'_> {
                 });
             if !joins {
                 if group.len() > 1 {
-                    self.note_damage(self.merge_group(group).await)?;
+                    self.cx.note_damage(self.merge_group(group).await)?;
                 }
                 (group, bytes) = (&[], 0);
             }
@@ -439,67 +435,4 @@ impl Session<'_> {
             .await
             .map(drop)
     }
-
-    /// Deletes what an earlier round has merged, and what precedes the snapshot that the retention needs.
-    async fn delete(&self, catalog: &Catalog, runs: &[Run]) -> Result {
-        let store = &self.cx.archive.store;
-        let mut snapshots = runs.iter().flat_map(|run| &run.snapshots);
-        let base = snapshots.rfind(|snapshot| self.age(snapshot) >= self.cx.retention);
-        let start = base.map_or(0, |base| base.sequence);
-        let expired: Vec<_> = catalog
-            .listed
-            .iter()
-            .filter(|(_, (_, last))| *last < start)
-            .map(|(name, _)| name.clone())
-            .collect();
-        for names in expired.chunks(CONCURRENT_REQUESTS) {
-            // A listing in between would show holes in the chain.
-            let _listing = self.cx.checked.lock().await;
-            store.delete(names.to_vec()).await?;
-        }
-
-        let mut used = BTreeSet::new();
-        for link in catalog.chain.iter().filter(|link| link.last >= start) {
-            used.extend(link.header.data_names());
-            let within = catalog
-                .listed
-                .range(log_name(link.first, 0)..=log_name(link.last, link.last));
-            let within =
-                within.filter(|(_, (first, last))| first == last && link.first < link.last);
-            let parts: Vec<_> = within.map(|(name, _)| name.clone()).collect();
-            if !parts.is_empty() && self.note_damage(store.body(link).await)?.is_some() {
-                store.delete(parts).await?;
-            }
-        }
-        // An object that cannot be read may refer to data, so nothing within the retention is certain to be unused.
-        let age = if catalog.damage.values().all(|problem| *problem == FOREIGN) {
-            HOUR.min(self.cx.retention)
-        } else {
-            self.cx.retention * 2
-        };
-        let mut old = Vec::new();
-        {
-            let mut unused = self.cx.unused.lock();
-            let before = std::mem::take(&mut *unused);
-            let names = catalog.data.iter().map(|meta| meta.location.to_string());
-            for name in names.filter(|name| is_data_name(name) && !used.contains(name)) {
-                let since = before.get(&name).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() > age {
-                    old.push(name.clone());
-                }
-                unused.insert(name, since);
-            }
-        }
-        store.delete(old).await
-    }
-}
-
-/// The directory may have other files too.
-fn is_data_name(name: &str) -> bool {
-    let parts = name
-        .strip_prefix("data/")
-        .and_then(|rest| rest.split_once('-'));
-    let numbers =
-        parts.and_then(|(id, part)| u64::from_str_radix(id, 16).ok().zip(part.parse().ok()));
-    numbers.is_some_and(|(id, part)| data_name(id, part) == name)
 }

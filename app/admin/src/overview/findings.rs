@@ -308,8 +308,12 @@ fn of_archive(problems: &[Problem]) -> Option<Finding> {
         [] => None,
         [problem] => Some(Check::Health.error(problem.clone())),
         several => {
-            let mut finding = Check::Health.error(Problem::ArchiveBroken);
-            let listed = several.iter().take(FINDINGS_MAX).cloned();
+            let full = several
+                .iter()
+                .find(|problem| matches!(problem, Problem::ArchiveFull { .. }));
+            let mut finding = Check::Health.error(full.cloned().unwrap_or(Problem::ArchiveBroken));
+            let others = several.iter().filter(|problem| Some(*problem) != full);
+            let listed = others.take(FINDINGS_MAX).cloned();
             finding.consequences = listed
                 .map(|problem| Consequence::Problem {
                     place: None,

@@ -28,6 +28,8 @@ pub(super) struct Faults {
     pub(super) percent: u8,
     pub(super) ignores_conditions: bool,
     pub(super) refuses_deletions: Option<&'static str>,
+    /// How many bytes fit into the bucket.
+    pub(super) capacity: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -40,6 +42,15 @@ pub(super) struct Bucket {
 impl Bucket {
     pub(super) fn names(&self) -> Vec<String> {
         self.listing.lock().keys().map(Path::to_string).collect()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.listing.lock().values().map(|meta| meta.size).sum()
+    }
+
+    /// Lets the bucket take only `bytes` more than it has.
+    pub(super) fn leave_free(&self, bytes: u64) {
+        self.faults.lock().capacity = Some(self.bytes() + bytes);
     }
 
     pub(super) async fn remove(&self, name: &str) {
@@ -97,6 +108,15 @@ impl ObjectStore for Bucket {
         self.travel().await?;
         if self.faults.lock().ignores_conditions {
             options.mode = PutMode::Overwrite;
+        }
+        let needed = self.bytes() + payload.content_length() as u64;
+        if self
+            .faults
+            .lock()
+            .capacity
+            .is_some_and(|capacity| needed > capacity)
+        {
+            return Err(failure("No space left on device"));
         }
         let result = self.store(path, payload, options.mode).await;
         self.travel().await.and(result)

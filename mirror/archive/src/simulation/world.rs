@@ -93,6 +93,13 @@ impl World {
         }
     }
 
+    /// Makes revisions that take about ten times as much space as an empty object, without a pause.
+    pub(super) async fn burst(&self) {
+        for _ in 0..1_000 {
+            self.etcd.write().await;
+        }
+    }
+
     /// Returns an installation that was restored from the archive. Its revisions are higher, and it has no node yet.
     pub(super) async fn successor(&self) -> Self {
         let (plan, _) = self.restore(Target::Latest).await.unwrap();
@@ -106,7 +113,7 @@ impl World {
     /// Injects a random fault. `machine` is the one whose clock goes wrong.
     pub(super) async fn disturb(&mut self, machine: &'static str) {
         let name = fastrand::choice(self.bucket.names()).unwrap();
-        let fault = fastrand::u8(..12);
+        let fault = fastrand::u8(..13);
         println!(
             "{}: fault {fault} at revision {}, {name}",
             true_ms(),
@@ -162,6 +169,11 @@ impl World {
                 drill.start("a");
                 drill.work(12).await;
                 assert!(!drill.status().is_restorable, "a drill has the archive");
+            }
+            11 => {
+                self.bucket.leave_free(fastrand::u64(..5_000));
+                self.work(30).await;
+                self.bucket.faults.lock().capacity = None;
             }
             _ => self.etcd.change_all_but_keys().await,
         }
