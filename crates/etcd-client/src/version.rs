@@ -62,7 +62,7 @@ struct KnownBug {
 }
 
 /// From etcd's changelogs: the first affected and the first fixed release of each minor version.
-const KNOWN_BUGS: [KnownBug; 4] = [
+const KNOWN_BUGS: [KnownBug; 7] = [
     KnownBug {
         description: "progress notifications may overtake events (etcd issue 15220)",
         affected_ranges: &[
@@ -93,7 +93,51 @@ const KNOWN_BUGS: [KnownBug; 4] = [
             (Version::new(3, 6, 0), Version::new(3, 6, 9)),
         ],
     },
+    KnownBug {
+        description: "--listen-client-http-urls turns --client-crl-file off (GHSA-3wh4-j44w-pg92)",
+        affected_ranges: &[(Version::new(3, 6, 0), SEPARATE_HTTP_FIXED)],
+    },
+    KnownBug {
+        description: "a power failure can lose a snapshot that a member has received",
+        affected_ranges: &[
+            (Version::new(3, 5, 0), Version::new(3, 5, 35)),
+            (Version::new(3, 6, 0), Version::new(3, 6, 15)),
+            (Version::new(3, 7, 0), Version::new(3, 7, 2)),
+        ],
+    },
+    KnownBug {
+        description: "a power failure can lose the database that a defragmentation has written",
+        affected_ranges: &[
+            (Version::new(3, 5, 0), Version::new(3, 5, 37)),
+            (Version::new(3, 6, 0), Version::new(3, 6, 18)),
+            (Version::new(3, 7, 0), Version::new(3, 7, 5)),
+        ],
+    },
 ];
+
+/// The first release from which etcd checks revocations on its gRPC port although HTTP has a port of its own.
+pub const SEPARATE_HTTP_FIXED: Version = Version::new(3, 6, 13);
+
+/// From etcd's upgrade guides: the release that all members must run before one of them gets the next minor version.
+const UPGRADE_MINIMUMS: [Version; 2] = [Version::new(3, 5, 32), Version::new(3, 6, 11)];
+
+/// Fails unless etcd supports that a member with `to` replaces, or runs beside, a member with `from`. The error names the fix.
+pub fn check_upgrade(from: Version, to: Version) -> Result<(), String> {
+    if to.major != from.major || !(from.minor..=from.minor + 1).contains(&to.minor) {
+        return Err(format!(
+            "etcd {from} cannot be replaced by {to}. Install the same or the next minor version"
+        ));
+    }
+    let minimum = UPGRADE_MINIMUMS
+        .iter()
+        .find(|minimum| minimum.is_same_minor(from));
+    match minimum {
+        Some(minimum) if to.minor > from.minor && from < *minimum => Err(format!(
+            "etcd {from} cannot be replaced by {to}. First install {minimum} or a later patch release on all machines of this cluster"
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
 
 const OLDEST: Version = Version::new(3, 4, 0);
 
@@ -180,6 +224,38 @@ mod tests {
         assert_eq!(bugs("3.6.2"), ["20418"]);
         assert!(bugs("3.6.9").is_empty());
         assert!(bugs("3.7.0").is_empty());
+    }
+
+    #[test]
+    fn only_the_newest_patch_releases_have_no_known_bug() {
+        for (older, fixed) in [
+            ("3.5.36", "3.5.37"),
+            ("3.6.12", "3.6.18"),
+            ("3.7.4", "3.7.5"),
+        ] {
+            assert!(warning(version(older)).unwrap().ends_with(fixed));
+            assert_eq!(warning(version(fixed)), None);
+        }
+    }
+
+    #[test]
+    fn next_minor_version_needs_a_recent_patch_release() {
+        for (from, to, fix) in [
+            ("3.5.16", "3.5.37", None),
+            ("3.5.37", "3.5.16", None),
+            ("3.5.32", "3.6.18", None),
+            ("3.6.11", "3.7.5", None),
+            ("3.5.31", "3.6.18", Some("First install 3.5.32")),
+            ("3.6.10", "3.7.5", Some("First install 3.6.11")),
+            ("3.5.37", "3.7.5", Some("the next minor")),
+            ("3.6.18", "3.5.37", Some("the next minor")),
+        ] {
+            match (check_upgrade(version(from), version(to)), fix) {
+                (Ok(()), None) => {}
+                (Err(error), Some(fix)) if error.contains(fix) => {}
+                (result, _) => panic!("{from} to {to}: {result:?}"),
+            }
+        }
     }
 
     #[test]

@@ -150,7 +150,11 @@ pub(crate) fn minor(version: &str) -> Option<u32> {
     version.strip_prefix("3.")?.split('.').next()?.parse().ok()
 }
 
-/// Returns the message for an upgrade of etcd that skips a minor version, or that goes back.
-pub(crate) fn unsupported_upgrade(from: &str, to: &str) -> String {
-    format!("etcd {from} cannot be replaced by {to}. Install the same or the next minor version")
+/// Fails unless etcd supports the upgrade. The error names the fix.
+pub(crate) fn check_upgrade(from: &str, to: &str) -> Result<(), String> {
+    let parse = |text: &str| {
+        text.parse()
+            .map_err(|error| format!("the version {text} of etcd is {error}"))
+    };
+    meridian_etcd_client::version::check_upgrade(parse(from)?, parse(to)?)
 }

@@ -9,9 +9,12 @@ use std::{
     sync::Arc,
 };
 
+use meridian_etcd_client::version::{SEPARATE_HTTP_FIXED, Version};
 use meridian_home::cluster::Credentials;
 use meridian_link::route::Router;
 use meridian_runtime::{address::HostPort, tls::Identity};
+
+use super::api::minor;
 
 /// The DNS name that a certificate needs to connect to a site's member.
 const SITE_NAME: &str = "hub.meridian.internal";
@@ -182,11 +185,11 @@ impl Launch {
         format!("https://{}", self.peer)
     }
 
-    /// Returns the flags for etcd 3.`minor`, apart from the data directory and the initial cluster. If `socket_dir` is
+    /// Returns the flags for etcd `version`, apart from the data directory and the initial cluster. If `socket_dir` is
     /// given, etcd also listens on Unix sockets there.
     pub(super) fn arguments(
         &self,
-        minor: u32,
+        version: &str,
         database_bytes: u64,
         socket_dir: Option<&Path>,
     ) -> Vec<String> {
@@ -201,14 +204,13 @@ impl Launch {
             "--logger=zap".to_owned(),
         ];
         // Move HTTP to a socket of its own. On a TLS port that also serves HTTP, etcd needs 50 % more CPU time per write.
-        // Early releases of 3.5 lack this flag.
-        if minor >= 6
+        if allows_separate_http(version)
             && let Some(url) = socket_url(HTTP_SOCKET)
         {
             flags.push(format!("--listen-client-http-urls={url}"));
         }
         flags.extend(self.tls_flags("", "client"));
-        flags.extend(self.member_flags(minor));
+        flags.extend(self.member_flags(minor(version).unwrap_or_default()));
         if self.kind == Kind::Site {
             // This overrides the operator's quota flag, because etcd uses the last occurrence of a flag.
             flags.extend(limit_flag(&self.flags, database_bytes));
@@ -285,6 +287,13 @@ impl Launch {
     }
 }
 
+/// Whether etcd `version` still refuses revoked certificates if HTTP has a socket of its own.
+fn allows_separate_http(version: &str) -> bool {
+    version
+        .parse::<Version>()
+        .is_ok_and(|version| version >= SEPARATE_HTTP_FIXED)
+}
+
 /// Returns the URL to listen on: the advertised address if this machine has that address, and otherwise all addresses.
 fn listen_url(address: &HostPort, port: u16) -> String {
     let local = address.ip().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
@@ -299,6 +308,15 @@ fn listen_url(address: &HostPort, port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn http_gets_no_socket_where_that_would_turn_revocation_off() {
+        let versions = ["3.5.37", "3.6.0", "3.6.12", "3.6.13", "3.7.5"];
+        assert_eq!(
+            versions.map(allows_separate_http),
+            [false, false, false, true, true]
+        );
+    }
 
     #[test]
     fn etcd_starts_with_a_reserve_above_the_quota_and_above_its_data() {

@@ -23,6 +23,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
+use meridian_etcd_client::version::Version;
 use meridian_keyspace::Revision;
 use meridian_macros::async_trait;
 use meridian_runtime::{TaskGroup, address::HostPort};
@@ -36,7 +37,7 @@ use tokio::{
 };
 
 use super::{
-    api::{Client, Etcd, Exit, Process, Start, minor, unsupported_upgrade},
+    api::{Client, Etcd, Exit, Process, Start, check_upgrade, minor},
     client::Connection,
     config::{Access, GRPC_SOCKET, Kind, Launch},
     files::{DATA, DATABASE},
@@ -348,7 +349,7 @@ impl Etcd for StockEtcd {
     }
 }
 
-/// Fails if running etcd `version` in the data directory `data` would skip a minor version. Otherwise records the version.
+/// Fails if running etcd `version` in the data directory `data` would skip a release that etcd requires. Otherwise records the version.
 ///
 /// etcd supports no such upgrade, but starts anyway, and then makes the data unusable for the former version. etcd itself
 /// refuses a version that is too old.
@@ -356,16 +357,16 @@ fn admit_version(data: &Path, version: &str) -> Result<()> {
     let file = data.join(NEWEST_VERSION);
     if data.join(DATABASE).exists()
         && let Ok(former) = LocalDisk.read_text(&file)
-        && let Some(to) = minor(version)
+        && let Ok(to) = version.parse::<Version>()
     {
-        let from = minor(&former).with_context(|| {
+        let from: Version = former.parse().with_context(|| {
             format!("{} is damaged. Check that this etcd is at most one minor version newer than the last one, and delete that file", file.display())
         })?;
-        ensure!(to <= from + 1, unsupported_upgrade(&former, version));
         // An older etcd must not lower the record, because returning to the former version would then count as a skip.
         if to <= from {
             return Ok(());
         }
+        check_upgrade(&former, version).map_err(anyhow::Error::msg)?;
     }
     // A full disk must not keep the member from starting, so an error here only costs the next check.
     let written =
@@ -435,7 +436,6 @@ impl ChildProcess {
         let log_start = log.metadata()?.len();
         let database = fs::metadata(dir.join(DATA).join(DATABASE));
         let database_bytes = database.map_or(0, |file| file.len());
-        let minor = minor(&binary.version).unwrap_or_default();
         let absolute = std::path::absolute(&dir)?;
         let has_sockets = launch.kind == Kind::Site && allows_sockets(&absolute);
         let socket_dir = has_sockets.then_some(&*absolute);
@@ -449,7 +449,7 @@ impl ChildProcess {
             .arg("--data-dir")
             .arg(dir.join(DATA))
             .args(cluster_flags)
-            .args(launch.arguments(minor, database_bytes, socket_dir))
+            .args(launch.arguments(&binary.version, database_bytes, socket_dir))
             // Limit the arbiter to one thread. It has only two keys, so further threads would only be woken to look for work.
             .envs(thread_limit)
             .envs(proxy.map(|url| ("HTTPS_PROXY", url)))
@@ -590,6 +590,25 @@ mod tests {
             // An etcd that was killed leaves its socket.
             fs::write(dir.join(GRPC_SOCKET), "").unwrap();
             assert_eq!(allows_sockets(&dir), name == "plain-1", "{name}");
+        }
+    }
+
+    #[test]
+    fn next_minor_version_starts_only_after_the_patch_release_that_it_needs() {
+        let data = tempfile::tempdir().unwrap();
+        fs::create_dir_all(data.path().join(DATABASE)).unwrap();
+        for (version, starts) in [
+            ("3.5.16", true),
+            ("3.6.18", false),
+            ("3.5.37", true),
+            ("3.7.5", false),
+            ("3.6.18", true),
+        ] {
+            assert_eq!(
+                admit_version(data.path(), version).is_ok(),
+                starts,
+                "{version}"
+            );
         }
     }
 

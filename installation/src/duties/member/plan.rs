@@ -29,7 +29,7 @@ use super::hand_over::HandOvers;
 use crate::duties::Next;
 use crate::etcd::{
     Kind, Launch, MemberConfig,
-    api::{Exit, STOP_TIMEOUT, Status, View, client_address, minor, unsupported_upgrade},
+    api::{Exit, STOP_TIMEOUT, Status, View, check_upgrade, client_address, minor},
     files::{Contents, Origin},
     split_name,
 };
@@ -585,11 +585,12 @@ fn others_in(view: &View, launch: &Launch) -> Vec<HostPort> {
 /// Decides whether the member restarts now for a new version of etcd. Members restart in the order of their ids, each while
 /// all other members are healthy.
 fn restart_for(Upgrade { from, to, members }: &Upgrade, view: &View) -> Next<Step> {
-    let distance = minor(to)
-        .zip(minor(from))
-        .and_then(|(to, from)| to.checked_sub(from));
-    if distance.is_none_or(|distance| distance > 1) {
-        return Next::Wait(unsupported_upgrade(from, to));
+    let versions = members.values().map(|status| &status.version);
+    let mut older = versions
+        .filter(|version| minor(version) < minor(to))
+        .chain([from]);
+    if let Err(reason) = older.try_for_each(|version| check_upgrade(version, to)) {
+        return Next::Wait(reason);
     }
     let is_ready = |member: &MemberInfo| {
         members.get(&member.id).is_some_and(|status| {
