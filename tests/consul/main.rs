@@ -14,6 +14,7 @@ mod hostile;
 mod http_api;
 mod import;
 mod machines;
+mod parameters;
 mod probes;
 mod queries;
 mod sessions;

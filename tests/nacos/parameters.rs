@@ -59,6 +59,30 @@ async fn config_is_the_whole_file_or_is_refused_for_every_type_of_body() -> Resu
 }
 
 #[tokio::test]
+async fn password_counts_in_a_header_as_in_a_parameter() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let address = single.nacos.http;
+    for (method, path) in [
+        (Method::POST, "auth/login"),
+        (Method::GET, "ns/service/list"),
+    ] {
+        for (password, status) in [(MANAGEMENT, 200), ("wrong", 403)] {
+            let path = format!("/nacos/v1/{path}");
+            let mut request = plain_http::request(address, method.clone(), &path, "".into())?;
+            let headers = request.headers_mut();
+            headers.insert("username", HeaderValue::from_static("shop"));
+            headers.insert("password", HeaderValue::from_static(password));
+            same(
+                &path,
+                plain_http::call(address, request).await?.status,
+                status,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn search_applies_every_filter() -> Result<()> {
     let single = Single::start("").await?;
     let nacos = single.nacos;

@@ -15,6 +15,7 @@ mod reload;
 mod request;
 mod response;
 mod routes;
+mod scope;
 mod scripts;
 mod session;
 mod txn;

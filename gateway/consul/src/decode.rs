@@ -40,6 +40,9 @@ const IGNORED_FIELDS: [&str; 22] = [
     "WriteRequest",
 ];
 
+/// Fields that select other data than Meridian has, unless they have their default.
+const SCOPE_FIELDS: [&str; 3] = ["Namespace", "Partition", "PeerName"];
+
 /// Length at which the field path in an error message is cut off.
 const PATH_BYTES_MAX: usize = 128;
 
@@ -51,6 +54,11 @@ pub(crate) enum Mode {
     SnakeCase,
     /// Ignores unknown fields.
     Lenient,
+}
+
+/// Whether `name` stands for the only namespace or partition that Meridian has.
+pub(crate) fn is_default_scope(name: &str) -> bool {
+    name.is_empty() || name.eq_ignore_ascii_case("default")
 }
 
 /// Decodes the first JSON value in `bytes` and ignores what follows it.
@@ -200,6 +208,13 @@ impl<'de> Deserializer<'de> for Decoder {
                 Some(_) if value.is_null() => {}
                 Some(field) => known[field] = value,
                 None if fields.contains(&EMBEDDED) => known[EMBEDDED][key] = value,
+                None if self.find_field(&SCOPE_FIELDS, &key).is_some()
+                    && !value.as_str().is_none_or(is_default_scope) =>
+                {
+                    return Err(Error::custom(format!(
+                        "field {key:?} is not supported: Meridian has no namespaces, partitions or peers. Remove it"
+                    )));
+                }
                 None if self.mode == Mode::Lenient
                     || self.find_field(&IGNORED_FIELDS, &key).is_some() => {}
                 None => return Err(Error::custom(format!("json: unknown field {key:?}"))),

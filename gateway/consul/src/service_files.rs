@@ -64,12 +64,26 @@ fn files_at(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 fn parse(file: &Path) -> Result<Value, Box<dyn std::error::Error>> {
-    let text = std::fs::read_to_string(file)?;
-    Ok(if text.trim_start().starts_with('{') {
+    let text = meridian_runtime::text::read(file)?;
+    let mut config = if file.extension().is_some_and(|end| end == "json") {
         serde_json::from_str(&text)?
     } else {
         hcl1::to_json(&hcl1::parse(&text)?)
-    })
+    };
+    // HCL includes JSON, whose outermost object has no key.
+    if let Some(fields) = config.as_object_mut()
+        && let Some(outermost) = fields.remove("")
+    {
+        config = if fields.is_empty() {
+            outermost
+        } else {
+            Value::Null
+        };
+    }
+    if !config.is_object() {
+        return Err("it must be one JSON object, or HCL in which every block has a name".into());
+    }
+    Ok(config)
 }
 
 /// Returns a field of a definition, in any case and with or without underscores.
@@ -78,11 +92,12 @@ pub(crate) fn field<'a>(body: &'a Value, name: &str) -> Option<&'a Value> {
     Some(body.as_object()?.iter().find(|(key, _)| is_match(key))?.1)
 }
 
-/// Removes the fields `NAME` and `NAMEs`, in any case. Each can be one block or a list.
+/// Removes the fields `NAME` and `NAMEs`, in any case. Each can be one block or a list. The plural comes first, as in
+/// Consul, because the order gives checks their ids.
 fn take_list(object: &mut Value, name: &str) -> Vec<Value> {
     let mut list = Vec::new();
     let plural = format!("{name}s");
-    for name in [name, &plural] {
+    for name in [&plural, name] {
         let Some(fields) = object.as_object_mut() else {
             break;
         };
@@ -112,6 +127,50 @@ fn normalize_service(service: &mut Value) {
     for (_, value) in meta.into_iter().flatten() {
         if value.is_number() || value.is_boolean() {
             *value = value.to_string().into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(name: &str, contents: impl AsRef<[u8]>) -> Result<Vec<Value>, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(name);
+        std::fs::write(&file, contents).unwrap();
+        let definitions = read_service_files(&[file])?;
+        Ok(definitions.into_iter().map(|found| found.body).collect())
+    }
+
+    #[test]
+    fn file_gives_its_service_or_an_error() {
+        let json =
+            r#"{"service": {"name": "web", "check": {"name": "b"}, "checks": [{"name": "a"}]}}"#;
+        let hcl = "service {\r\n name = \"web\"\r\n check { name = \"b\" }\r\n checks = [{ name = \"a\" }]\r\n}\r\n";
+        let expected =
+            [serde_json::json!({"name": "web", "checks": [{"name": "a"}, {"name": "b"}]})];
+        let commented = format!("// managed\n{json}");
+        for (name, text) in [
+            ("web.json", json),
+            ("web.hcl", hcl),
+            ("web.hcl", &commented),
+            ("web", json),
+        ] {
+            let marked = format!("\u{feff}{text}");
+            let wide: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for contents in [text.as_bytes(), marked.as_bytes(), &wide] {
+                assert_eq!(read(name, contents).unwrap(), expected, "{name}: {text}");
+            }
+        }
+        for (name, text) in [
+            ("web.json", commented),
+            ("web.json", format!("[{json}]")),
+            ("web.json", json.repeat(2)),
+            ("web.hcl", json.repeat(2)),
+            ("web.hcl", format!("{hcl}{json}")),
+        ] {
+            assert!(read(name, &text).unwrap_err().contains(name), "{text}");
         }
     }
 }

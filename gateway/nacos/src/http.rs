@@ -212,7 +212,9 @@ async fn execute(
     // Some clients never log in, and send their password with each request.
     let token = match request.token() {
         "" if name == PROMETHEUS => &access_token(&request.basic_or_own_password()),
-        token if name == LOGIN || token.is_empty() => &access_token(request.text("password")),
+        token if name == LOGIN || token.is_empty() => {
+            &access_token(request.header_or_text("password"))
+        }
         token => token,
     };
     let call = Call::new(client, name, token, (name != LONG_POLL).then(Instant::now));
@@ -248,7 +250,7 @@ async fn log_in(call: &Call<'_>, request: &Request) -> Result<Response> {
         return Err(Kind::Denied.because("password is missing"));
     }
     Ok(json_response(
-        &json!({"accessToken": call.token, "tokenTtl": TOKEN_TTL_SECONDS, "globalAdmin": false, "username": request.text("username")}),
+        &json!({"accessToken": call.token, "tokenTtl": TOKEN_TTL_SECONDS, "globalAdmin": false, "username": request.header_or_text("username")}),
     ))
 }
 

@@ -283,8 +283,8 @@ async fn run_pass(
 }
 
 fn read_login(file: &Path) -> Result<Bytes> {
-    let text =
-        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let text = meridian_runtime::text::read(file)
+        .with_context(|| format!("cannot read {}", file.display()))?;
     ensure!(
         text.contains(':'),
         "{} must contain USER:PASSWORD",

@@ -148,10 +148,8 @@ fn load<T: Send + Sync + 'static>(
 }
 
 fn parse_users(file: Bytes) -> Option<HashMap<String, String>> {
-    let lines = str::from_utf8(&file)
-        .ok()?
-        .lines()
-        .filter(|line| !line.is_empty());
+    let text = meridian_runtime::text::decode(&file).ok()?;
+    let lines = text.lines().filter(|line| !line.trim().is_empty());
     let logins = lines.map(|line| {
         line.split_once(':')
             .filter(|(_, password)| !password.is_empty())

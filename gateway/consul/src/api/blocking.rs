@@ -85,8 +85,19 @@ impl<'a> ReadOptions<'a> {
             );
             (Level::Linearizable, "consistent")
         } else if stale || cached {
+            // Consul ignores the header where its cache refreshes itself, which is so for the catalog.
+            let max_age = match request.header("cache-control") {
+                Some(header) if cached && request.path.starts_with("/v1/query/") => {
+                    max_age(header)?
+                }
+                Some(_) | None => None,
+            };
             (
-                max_stale.map_or(Level::Serializable, Level::Bounded),
+                max_stale
+                    .into_iter()
+                    .chain(max_age)
+                    .min()
+                    .map_or(Level::Serializable, Level::Bounded),
                 "stale",
             )
         } else if let Some(level) = stale_default
@@ -196,18 +207,39 @@ impl<'a> ReadOptions<'a> {
     }
 
     pub(super) fn add_headers(&self, mut response: Response, view: &View, index: u64) -> Response {
+        let age = self.last_contact(view);
         if self.cached {
             response = response
                 .with_header("x-cache", "HIT")
-                .with_header("age", "0");
+                .with_header("age", age.as_secs());
         }
-        let last_contact = u64::try_from(self.last_contact(view).as_millis()).unwrap_or(u64::MAX);
+        let last_contact = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         response
             .with_header("x-consul-lastcontact", last_contact)
             .with_header("x-consul-knownleader", self.has_leader().to_string())
             .with_header("x-consul-effective-consistency", self.consistency)
             .with_header("x-consul-index", index.max(1))
     }
+}
+
+/// Returns the greatest age that a `Cache-Control` header accepts.
+fn max_age(header: &str) -> Result<Option<Duration>> {
+    let mut limit = None;
+    let mut on_error = Duration::ZERO;
+    for directive in header.to_ascii_lowercase().split(',').map(str::trim) {
+        let seconds = |text: &str| {
+            let parsed = text.parse().map(Duration::from_secs);
+            parsed.map_err(|_| api_error!(BAD_REQUEST, "Invalid Cache-Control header."))
+        };
+        match directive.split_once('=') {
+            None if directive == "must-revalidate" => limit = Some(Duration::ZERO),
+            Some(("max-age", text)) => limit = limit.or(Some(seconds(text)?)),
+            Some(("stale-if-error", text)) => on_error = seconds(text)?,
+            _ => {}
+        }
+    }
+    // The replica is older than `limit` only while the home fails, so the two limits can be one.
+    Ok(limit.map(|limit| limit.max(on_error)))
 }
 
 /// Runs a read that may block. `query` runs under the catalog's lock, and returns the data and its index.

@@ -15,7 +15,7 @@ use super::{
     query, register, reload,
     request::ApiRequest,
     response::Response,
-    session, txn,
+    scope, session, txn,
 };
 use crate::{
     acl::{
@@ -201,6 +201,7 @@ impl Route {
             let allowed: Vec<_> = self.handlers.iter().map(|handler| handler.method).collect();
             return Ok(response.with_header("allow", format!("OPTIONS,{}", allowed.join(","))));
         };
+        scope::check(request)?;
         let rule = handler.rule;
         let is_read = handler.method == "GET";
         rule.admit(request).await?;

@@ -33,7 +33,8 @@ impl Script {
     /// Converts a valid definition of a script check into that of a TTL check.
     pub(super) fn take(check: &mut Value) -> Option<Self> {
         let duration = |text: &Value| go::parse_duration(text.as_str()?).ok().map(go::to_duration);
-        let args = Vec::<String>::deserialize(field(check, "args")?).ok()?;
+        let args = field(check, "args").or(field(check, "scriptargs"))?;
+        let args = Vec::<String>::deserialize(args).ok()?;
         let limit = field(check, "timeout").map_or(Some(Duration::ZERO), duration)?;
         let script = Self {
             args: Some(args).filter(|args| !args.is_empty())?,
@@ -41,7 +42,12 @@ impl Script {
             timeout: if limit.is_zero() { TIMEOUT } else { limit },
         };
         let fields = check.as_object_mut()?;
-        fields.retain(|key, _| !matches!(&*key.to_lowercase(), "args" | "interval" | "timeout"));
+        fields.retain(|key, _| {
+            !matches!(
+                &*key.to_lowercase().replace('_', ""),
+                "args" | "scriptargs" | "interval" | "timeout"
+            )
+        });
         let ttl = script.interval + script.timeout + TTL_MARGIN;
         check["ttl"] = format!("{}s", ttl.as_secs()).into();
         Some(script)

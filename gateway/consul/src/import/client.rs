@@ -39,7 +39,8 @@ impl Client {
         identity: &Option<tls::Identity>,
     ) -> Result<Self> {
         let read = |file: &PathBuf| {
-            std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+            meridian_runtime::text::read(file)
+                .with_context(|| format!("cannot read {}", file.display()))
         };
         Ok(Self {
             remote: Remote::new(url, ca.as_deref(), identity.clone())?,

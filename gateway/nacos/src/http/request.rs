@@ -229,13 +229,13 @@ impl Request {
             .unwrap_or_else(|| self.header_or_text("accessToken"))
     }
 
-    /// Returns the password of HTTP's basic authentication, or else the parameter `password`.
+    /// Returns the password of HTTP's basic authentication, or else the header or parameter `password`.
     pub(super) fn basic_or_own_password(&self) -> String {
         let encoded = self.header("authorization").strip_prefix("Basic ");
         let login = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
         match String::from_utf8_lossy(&login.unwrap_or_default()).split_once(':') {
             Some((_, password)) => password.to_owned(),
-            None => self.text("password").to_owned(),
+            None => self.header_or_text("password").to_owned(),
         }
     }
 

@@ -121,7 +121,7 @@ impl Server {
             is_v3: false,
         };
         if let Some(file) = login_file {
-            let login = std::fs::read_to_string(file)
+            let login = meridian_runtime::text::read(file)
                 .with_context(|| format!("cannot read {}", file.display()))?;
             let (user, password) = login
                 .trim()
