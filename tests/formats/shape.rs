@@ -102,12 +102,12 @@ impl Shapes {
 
     /// A value can be several JSON documents, or one that precedes a user's data.
     fn add_value(&mut self, place: &str, value: &[u8]) {
-        if value.starts_with(b"{") || value.starts_with(b"[") {
+        let documents = serde_json::Deserializer::from_slice(value).into_iter();
+        let mut documents = documents.map_while(Result::ok).peekable();
+        // A binary value can start with a bracket by chance.
+        if matches!(documents.peek(), Some(Value::Object(_) | Value::Array(_))) {
             self.add(place, "JSON".to_owned());
-            for document in serde_json::Deserializer::from_slice(value)
-                .into_iter()
-                .map_while(Result::ok)
-            {
+            for document in documents {
                 self.add_json(&format!("{place} "), &document);
             }
         } else if let Ok(text) = str::from_utf8(value)
