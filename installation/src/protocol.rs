@@ -54,6 +54,8 @@ const REPLY_BYTES_MAX: u64 = 4 << 20;
 const SECRET_BYTES: usize = 16;
 const TOKEN_HUBS_MAX: usize = 4;
 
+const OTHER_ROOT: &str = "its CA is not the one in the token, so the token is damaged or belongs to another installation";
+
 /// A token that lets machines join. As text, it is `ROLE:REGION:BASE64`.
 #[derive(Clone)]
 pub struct Token {
@@ -145,8 +147,10 @@ impl FromStr for Token {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Mail programs and terminals wrap long lines.
+        let text: String = text.split_whitespace().collect();
         let parse = || {
-            let (role, rest) = text.trim().split_once(':')?;
+            let (role, rest) = text.split_once(':')?;
             let (region, rest) = rest.split_once(':')?;
             let bytes = URL_SAFE_NO_PAD.decode(rest).ok()?;
             let (root, rest) = bytes.split_at_checked(PUBLIC_KEY_BYTES)?;
@@ -164,7 +168,7 @@ impl FromStr for Token {
             })
         };
         parse().context(format!(
-            "the token is malformed. Copy all of it from the output of `{}`",
+            "the token is malformed. Copy all of it from the output of `{}`, on one line",
             Advice::Token
         ))
     }
@@ -309,6 +313,17 @@ pub enum SettingsRequest {
     Turn,
     /// Moves the home to this region, before or after a restart.
     Switchover(String),
+}
+
+impl HubRequest {
+    /// Returns the token's secret, if this is a request to join or its dry run.
+    fn join_secret(&self) -> Option<&[u8]> {
+        match self {
+            Self::Join { secret, .. } => Some(secret),
+            Self::DryRun(inner) => inner.join_secret(),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -472,6 +487,14 @@ pub(crate) trait Network: Send + Sync {
                     decided => return decided,
                 }
             }
+            if Instant::now() >= deadline
+                && let Some(problem) = problems.iter().find(|problem| problem.contains(OTHER_ROOT))
+            {
+                return Err(Refusal::Unavailable(format!(
+                    "{problem}. Copy the token again, or create a new one with `{}`",
+                    Advice::Token
+                )));
+            }
             if Instant::now() >= deadline {
                 return Err(Refusal::Unavailable(format!(
                     "no hub can serve the request: {}. Check that `{run}` runs there, that the port is open and that the clocks agree. \
@@ -526,11 +549,13 @@ async fn call(
         let config = config.with_no_client_auth();
         let connect = async {
             let stream = router.open(address, Service::Installation).await?;
-            anyhow::Ok(
-                TlsConnector::from(Arc::new(config))
-                    .connect(HUB_NAME.try_into()?, stream)
-                    .await?,
-            )
+            let connector = TlsConnector::from(Arc::new(config));
+            match connector.connect(HUB_NAME.try_into()?, stream).await {
+                Err(error) if request.join_secret().is_some() && has_other_root(&error) => {
+                    Err(anyhow!(OTHER_ROOT))
+                }
+                result => Ok(result?),
+            }
         };
         let mut stream = timeout(CONNECT_TIMEOUT, connect)
             .await
@@ -558,6 +583,19 @@ async fn call(
         .map_err(Refusal::unavailable)?
 }
 
+/// Whether a TLS handshake has failed because the caller's root has not signed the hub's certificate.
+fn has_other_root(error: &std::io::Error) -> bool {
+    use rustls::{
+        CertificateError::{BadSignature, UnknownIssuer},
+        Error::InvalidCertificate,
+    };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(
+        cause,
+        Some(InvalidCertificate(BadSignature | UnknownIssuer))
+    )
+}
+
 /// Tries `hubs` in turn until one of them accepts or rejects the request, or until `limit` has passed. Each address is
 /// dialled directly.
 pub async fn call_any(
@@ -568,11 +606,7 @@ pub async fn call_any(
     limit: Duration,
 ) -> Result<Reply, Refusal> {
     let router = Router::default();
-    let inner = match request {
-        HubRequest::DryRun(inner) => inner,
-        request => request,
-    };
-    if let HubRequest::Join { secret, .. } = inner {
+    if let Some(secret) = request.join_secret() {
         router.set_ticket(ticket(secret));
     }
     router
@@ -603,5 +637,8 @@ mod tests {
             token.hubs,
             ["c.ap:7379", "a.us:7379", "a.eu:7379", "a.ap:7379"]
         );
+        let text = token.to_string();
+        let wrapped = format!(" {}\r\n  {}\n", &text[..72], &text[72..]);
+        assert_eq!(wrapped.parse::<Token>().unwrap().to_string(), text);
     }
 }

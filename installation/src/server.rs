@@ -440,7 +440,7 @@ impl Server {
             reply.password = self
                 .password_file
                 .as_ref()
-                .map(std::fs::read_to_string)
+                .map(meridian_runtime::text::read)
                 .transpose()?;
         } else {
             // Certify the record's entry, and not the entry in the request. Only the record's entry has the token's restrictions.

@@ -664,10 +664,16 @@ leave_with_own_lists() {
     done
     cat one.crt two.crt >both.crt
     on us-1; sudo meridian init --region us
-    meridian config set gateway.etcd.tls.client_ca=both.crt gateway.etcd.tls.client_crl=lists.crl
+    meridian config set gateway.etcd.tls.client_ca=both.crt gateway.etcd.tls.client_crl=lists.crl \
+        gateway.acl.default_policy=deny gateway.nacos.listen=:8848 gateway.nacos.allow_plaintext=true
     systemctl
     eventually prints OK as good-one put greeting hello
-    meridian leave --all --yes
+    eventually meridian logins list
+    meridian logins create shop --write dev >shop
+    refuses 'is a password' meridian logins delete "$(<shop)"
+    lacks "$(<shop)" out
+    refuses 'add --expose-protected-data' meridian leave --all --yes
+    meridian leave --all --yes --expose-protected-data
     sh us-1/run-etcd &>plain.log &
     for ca in one two; do
         eventually prints hello as good-$ca get greeting
@@ -722,7 +728,7 @@ theft() {
     refuses 'another key' meridian restore --from "file://$PWD/archive" --key-file archive.key --dry-run
 
     echo "$SECONDS s: old backups stay restorable, with the newest users"
-    prints 'authentication stays on' meridian restore --to-revision "$early" --dry-run
+    prints 'keeps the newest users' meridian restore --to-revision "$early" --dry-run
     prints ' 0 users' meridian restore --to-revision "$early" --old-users --dry-run
 
     echo "$SECONDS s: the hub still logs in after a restart, and so does a new one"

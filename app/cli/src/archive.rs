@@ -1,6 +1,6 @@
 //! Reads a revision from an archive, for `meridian restore` and `meridian init --restore-from`.
 
-mod access;
+pub(crate) mod access;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -55,7 +55,9 @@ impl Selection {
         if !self.old_users {
             access::keep_archived(archive, self.branch.is_some(), &mut plan, &mut image).await?;
         }
-        if plan.newest_users.is_some() && !image.users.inventory.enabled {
+        let is_enabled =
+            (plan.newest_users.as_ref()).is_some_and(|(_, newest)| newest.inventory.enabled);
+        if is_enabled && !image.users.inventory.enabled {
             show_warning("--old-users turns authentication off");
         }
         for warning in &plan.warnings {

@@ -403,7 +403,11 @@ fn show_archive_key(dir: &Directory, summary: &Summary) {
         .changes
         .iter()
         .any(|change| change.name == "archive.url" && change.new.is_some());
-    if has_new_archive && !summary.values.contains_key("archive.key_file") {
+    let is_unencrypted = summary
+        .values
+        .get("archive.allow_unencrypted")
+        .is_some_and(|value| value == "true");
+    if has_new_archive && !is_unencrypted && !summary.values.contains_key("archive.key_file") {
         show_note(&format!(
             "The sites create {}. Keep a copy of it elsewhere: the archive cannot be restored without it.",
             dir.path(Directory::ARCHIVE_KEY).display()

@@ -96,6 +96,9 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
     };
     request.check().map_err(Error::msg)?;
     crate::dev::select_if_alone(&mut admin).await;
+    if let Request::Delete(name) = &request {
+        refuse_password(&admin, name).await?;
+    }
     let mut is_done = false;
     let mut logins = Vec::new();
     let mut tokens = Vec::new();
@@ -138,6 +141,26 @@ pub(crate) async fn run(command: Command) -> Result<Exit> {
         ),
     }
     Ok(Exit::Success)
+}
+
+/// Fails if `name` has the form of a password, and no login has that name. The node would write the name to its log.
+async fn refuse_password(admin: &AdminClient, name: &str) -> Result<()> {
+    if !name.split('-').map(str::len).eq([8, 4, 4, 4, 12]) {
+        return Ok(());
+    }
+    let mut exists = false;
+    let mut each = |text: &str| {
+        exists |=
+            matches!(serde_json::from_str(text), Ok(Line::Login(login)) if login.name == name);
+        Ok(())
+    };
+    client::stream_lines(admin, &format!("{PATH}?{}", Request::List), &mut each).await?;
+    ensure!(
+        exists,
+        "that is a password, and not the name of a login. `{}` lists the names",
+        meridian_advice::Advice::LoginsList
+    );
+    Ok(())
 }
 
 fn describe_tokens(tokens: &[UnconfirmedToken]) -> String {

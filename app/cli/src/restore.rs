@@ -314,7 +314,7 @@ impl LocalSite {
             user,
             password_file,
         } = &self.login;
-        let password = fs::read_to_string(password_file)
+        let password = meridian_runtime::text::read(password_file)
             .with_context(|| format!("cannot read {}", password_file.display()))?;
         if let Some(warning) = prepare_image(&mut image, user, &password).await? {
             show_warning(&warning);

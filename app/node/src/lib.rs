@@ -61,7 +61,7 @@ use meridian_runtime::{
 pub use meridian_site::{StopPurpose, Upstream};
 use mirror::MirrorPlan;
 pub use mirror::mirror_config;
-pub use protocols::{PROTOCOLS, key_names, register_protocols};
+pub use protocols::{PROTOCOLS, key_names, protector_of, register_protocols};
 pub use settings::ConfiguredNode;
 pub use shutdown::{StopReason, all_ended};
 pub use site::space_quota;

@@ -8,7 +8,7 @@ use meridian_conf::{Conf, Login};
 use meridian_frontend::{CatalogUse, Opened, Protector, Protocol};
 pub(crate) use meridian_gateway_consul::{logins as stored_logins, unconfirmed};
 use meridian_history::protocol::Presentation;
-use meridian_keyspace::KeyScope;
+use meridian_keyspace::{HistoryLimits, KeyScope, Keyspace, Record, Revision, SharedKeyspace};
 
 /// All protocols.
 pub static PROTOCOLS: &[&dyn Protocol] = &[
@@ -34,6 +34,16 @@ pub fn key_names() -> impl Iterator<Item = (&'static str, Presentation)> {
     PROTOCOLS
         .iter()
         .filter_map(|protocol| Some((protocol.table()?.name(), protocol.presentation())))
+}
+
+/// Returns a protocol that keeps some of `records` from etcd's clients. They are all reserved keys at `revision`, in their order.
+pub fn protector_of(conf: &Conf, revision: Revision, records: Vec<Record>) -> Option<&'static str> {
+    let limits = HistoryLimits {
+        bytes: 1 << 20,
+        revisions: 1,
+    };
+    let keys = SharedKeyspace::new(Keyspace::restore(limits, revision, records));
+    protector(conf)(&Arc::new(keys))
 }
 
 pub(crate) fn protector(conf: &Conf) -> Protector {

@@ -104,7 +104,9 @@ fn client_flags(dir: &Directory, conf: &Conf, record: &Record, now: i64) -> Resu
 /// so it must trust that certificate too.
 fn trusted_clients(dir: &Directory, tls: &ServerTls, record: &Record, now: i64) -> Result<String> {
     let read = |path: &Path| {
-        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+        std::fs::read(path)
+            .map(|bytes| meridian_runtime::tls::pem::normalize(&bytes))
+            .with_context(|| format!("cannot read {}", path.display()))
     };
     let cas = match &tls.client_ca {
         Some(ca) if !uses_record(dir, tls) => read(ca)?,

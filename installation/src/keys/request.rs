@@ -20,7 +20,10 @@ pub struct RequestedKey {
 impl RequestedKey {
     /// Parses a request. Fails unless the request is signed with its own key, and the gateways support that type of key.
     pub fn from_pem(request: &[u8]) -> Result<Self> {
-        let der = CertificateSigningRequestDer::from_pem_slice(request).ok();
+        let der = CertificateSigningRequestDer::from_pem_slice(
+            meridian_runtime::tls::pem::normalize(request).as_bytes(),
+        )
+        .ok();
         let der = der.context("it has no -----BEGIN CERTIFICATE REQUEST----- block. Create one with `openssl req -new`")?;
         let (_, parsed) = X509CertificationRequest::from_der(&der).context("it is malformed")?;
         let info = &parsed.certification_request_info;

@@ -22,7 +22,7 @@ pub fn bucket_address(url: &str, ca_file: Option<&[u8]>) -> Result<BucketAddress
         meridian_conf::is_bucket_url(url) && url.len() <= URL_BYTES_MAX,
         "the URL must start with s3://, gs:// or az://, contain no credentials, and have at most {URL_BYTES_MAX} bytes"
     );
-    let ca = ca_file.map(|file| only_certificates(&String::from_utf8_lossy(file)));
+    let ca = ca_file.map(|file| only_certificates(&meridian_runtime::tls::pem::normalize(file)));
     ensure!(
         ca.as_ref().is_none_or(|text| text.len() <= CA_BYTES_MAX),
         "the CA file has more than 16 KiB of certificates. Keep only those of the server's own CA"

@@ -77,7 +77,9 @@ impl InstallationOptions {
         if !contents.is_empty() {
             meridian_runtime::tls::authorities(file).map_err(SetupError::failed)?;
         }
-        Ok(Some(only_certificates(&String::from_utf8_lossy(&contents))))
+        Ok(Some(only_certificates(
+            &meridian_runtime::tls::pem::normalize(&contents),
+        )))
     }
 }
 

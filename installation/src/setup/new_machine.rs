@@ -313,13 +313,15 @@ impl<'a> NewMachine<'a> {
     }
 }
 
-/// Reads one of the operator's files. An error message calls the file `what`.
+/// Reads one of the operator's text files, and returns it as UTF-8. An error message calls the file `what`.
 pub(super) fn read(what: &'static str, file: &Path) -> Result<Vec<u8>, SetupError> {
-    fs::read(file).map_err(|source| SetupError::Unreadable {
-        what,
-        file: file.to_owned(),
-        source,
-    })
+    meridian_runtime::text::read(file)
+        .map(String::into_bytes)
+        .map_err(|source| SetupError::Unreadable {
+            what,
+            file: file.to_owned(),
+            source,
+        })
 }
 
 /// Returns the address of the admin port. A node on a loopback address uses that address, so that several nodes on one

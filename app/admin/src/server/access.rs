@@ -102,7 +102,8 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 /// If the file cannot be read, or a token is short enough to be guessed.
 pub fn read_tokens(path: &Path) -> Result<Vec<String>, TlsError> {
     const REMEDY: &str = "use a file with one token per line, as `openssl rand -hex 32` prints";
-    let text = std::fs::read_to_string(path).map_err(|error| TlsError::new(path, error, REMEDY))?;
+    let text =
+        meridian_runtime::text::read(path).map_err(|error| TlsError::new(path, error, REMEDY))?;
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let parse = |line: &str| {
         if line.len() < TOKEN_LENGTH_MIN || !line.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -56,7 +56,7 @@ pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Im
     }
     let mut differs = false;
     let (auth_revision, users) = download(site).await?;
-    if users.inventory.enabled && users != image.users {
+    if users.inventory.enabled >= image.users.inventory.enabled && users != image.users {
         let auth_revision = image.auth_revision.max(auth_revision + AUTH_BUMP);
         replace_users(plan, image, auth_revision, users);
         differs = true;
@@ -67,7 +67,11 @@ pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Im
     Ok(())
 }
 
-async fn read_keys(site: &Cluster, prefixes: &[String], at: Revision) -> Result<Vec<Record>> {
+pub(crate) async fn read_keys(
+    site: &Cluster,
+    prefixes: &[String],
+    at: Revision,
+) -> Result<Vec<Record>> {
     let mut records = Vec::new();
     for prefix in prefixes {
         let mut scan = site.scan(&KeyRange::prefix(prefix.as_bytes()), at);
@@ -107,7 +111,7 @@ fn replace_rules(plan: &mut Plan, image: &mut Image, newest: &[Record]) -> bool 
 fn show_kept(differs: bool) {
     if differs {
         show_warning(
-            "authentication stays on, with the newest users, passwords, logins, tokens and ACLs. To restore those of that \
+            "the restore keeps the newest users, passwords, logins, tokens and ACLs. To restore those of that \
              revision, add --old-users",
         );
     }

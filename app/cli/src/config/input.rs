@@ -36,8 +36,8 @@ pub(super) fn parse_values(words: &[String], region: Option<&str>) -> Result<Edi
 
 /// Returns the change that replaces the settings of `region`, or all settings, with those in `file`.
 pub(super) fn read_file(file: &Path, region: Option<&str>) -> Result<Edit> {
-    let text =
-        fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let text = meridian_runtime::text::read(file)
+        .with_context(|| format!("cannot read {}", file.display()))?;
     let mut table = meridian_conf::parse_toml(&text, file)?;
     let regions = table
         .remove("regions")
@@ -105,8 +105,9 @@ fn add_value(
     base: &Path,
 ) -> Result<()> {
     let (key, complete) = if let Some((secret, setting)) = secret_in_file(key) {
-        let text = String::from_utf8(contents(key, &value, base)?).ok();
-        let found = text.and_then(|text| setting.parse_lines(&text));
+        let text = meridian_runtime::text::decode(&contents(key, &value, base)?);
+        let found =
+            setting.parse_lines(&text.with_context(|| format!("{key}: cannot read the file"))?);
         let problem = "the file must have the value, or each entry of a list on its own line";
         (secret, found.with_context(|| format!("{key}: {problem}"))?)
     } else if Setting::find(key).map_err(Error::msg)?.kind == Kind::File {

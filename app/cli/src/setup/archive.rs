@@ -108,7 +108,12 @@ impl Options {
                 None => String::from_iter(random::<32>()?.map(|byte| format!("{byte:02x}")))
                     .into_bytes(),
             };
-            ensure!(key.is_ascii(), "--archive-key-file must contain text");
+            let text = meridian_runtime::text::decode(&key)
+                .ok()
+                .filter(|text| text.is_ascii());
+            let key = text
+                .context("--archive-key-file must contain ASCII text")?
+                .into_bytes();
             archives.destination = Some(open(url, Some(&key))?);
             archives.new = Some(NewArchive {
                 url: url.clone(),

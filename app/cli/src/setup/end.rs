@@ -29,6 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{HUB_TIMEOUT, POLL_INTERVAL, STOP_TIMEOUT};
 use crate::{
+    archive::access::read_keys,
     command::{Exit, report, show_note, show_warning},
     mirror::promote::with_progress_bar,
     moving::request_at,
@@ -60,6 +61,9 @@ pub(crate) struct Options {
     /// With --all, give the clients new certificates if plain etcd could not tell theirs from revoked ones
     #[arg(long, requires = "all")]
     new_credentials: bool,
+    /// With --all, go on although every etcd client can then read the secrets and protected data of other protocols
+    #[arg(long, requires = "all")]
+    expose_protected_data: bool,
     /// Do not ask for confirmation. Only --all asks
     #[arg(long)]
     yes: bool,
@@ -104,9 +108,13 @@ pub(super) async fn run(
     if !record.has_ended {
         let admin = AdminClient::of_dir(dir.path(""));
         let plan = Plan::new(dir, &admin, record, me.clone()).await?;
-        check_room(&connect()?.cluster).await?;
+        let cluster = connect()?.cluster;
+        check_room(&cluster).await?;
         show_note(&plan.describe());
         revoked::check(dir, spec, &plan.record, &me, options.new_credentials)?;
+        if !options.expose_protected_data {
+            check_protected_data(spec, &cluster).await?;
+        }
         if options.dry_run {
             return Ok(Exit::Success);
         }
@@ -144,6 +152,22 @@ pub(super) async fn run(
     }
     stop_nodes(dir, &me).await?;
     Ok(Exit::Success)
+}
+
+/// Fails if only the gateways keep etcd's clients from the data of another protocol.
+async fn check_protected_data(spec: &NodeSpec, cluster: &Cluster) -> Result<()> {
+    if cluster.home().auth_enabled().await? {
+        return Ok(());
+    }
+    let revision = cluster.read_index().await?.revision;
+    let records = read_keys(cluster, &["meridian/".to_owned()], revision).await?;
+    if let Some(protocol) = meridian_node::protector_of(&spec.conf, revision, records) {
+        bail!(
+            "etcd's authentication is off, so plain etcd would let every client read the secrets and protected data of \
+             {protocol} clients. First enable it, or add --expose-protected-data (docs/leave.md)"
+        );
+    }
+    Ok(())
 }
 
 /// Only the machine on which the command has finished has the [`Outcome`].
@@ -508,7 +532,7 @@ impl Outcome {
         if self.commands.is_empty() {
             text += "Point the clients at it now.\n";
         } else {
-            text += "Start plain etcd now, as the owner of each machine's directory. It serves the gateway's port, with the same certificates:\n";
+            text += "Start plain etcd now, as the owner of each machine's directory. It serves the gateway's port, with the gateway's certificate:\n";
             for (id, command) in &self.commands {
                 text += &format!("  {id}: {command}\n");
             }

@@ -1,5 +1,6 @@
 //! `meridian token`: creates, lists and revokes tokens. Also reads back what it has printed.
 
+use std::io::Read;
 use std::{
     io::{self, IsTerminal},
     time::{Duration, UNIX_EPOCH},
@@ -138,17 +139,29 @@ async fn create(dir: &Directory, options: &Options) -> Result<()> {
 /// Reads a token that the operator pastes, or all output of `meridian token` from a pipe or a file.
 pub(super) fn read_from_stdin() -> Result<Token> {
     let is_terminal = io::stdin().is_terminal();
-    if is_terminal {
+    let mut input = Vec::new();
+    let read = if is_terminal {
         show_note("Paste the token:");
-    }
-    let mut found = Vec::new();
-    for line in io::stdin().lines() {
-        let line = line.context("cannot read the token from standard input")?;
-        if !line.trim().is_empty() && !line.starts_with('#') {
-            found.push(line);
-            if is_terminal {
-                break;
-            }
+        let mut lines = io::stdin().lines();
+        let first = lines.find(|line| {
+            !line
+                .as_ref()
+                .is_ok_and(|line| line.trim().is_empty() || line.starts_with('#'))
+        });
+        first.unwrap_or_else(|| Ok(String::new()))
+    } else {
+        (io::stdin().read_to_end(&mut input)).and_then(|_| meridian_runtime::text::decode(&input))
+    };
+    let text = read.context("cannot read the token from standard input")?;
+    let mut found = Vec::<String>::new();
+    for line in text
+        .lines()
+        .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
+    {
+        match found.last_mut() {
+            // Only the first line of a wrapped token has a colon.
+            Some(token) if token.contains(':') && !line.contains(':') => *token += line,
+            _ => found.push(line.to_owned()),
         }
     }
     match &found[..] {
@@ -158,7 +171,7 @@ pub(super) fn read_from_stdin() -> Result<Token> {
             Advice::Token
         ),
         [..] => bail!(
-            "standard input has {} lines. Pass only this machine's token, on one line",
+            "standard input has {} lines. Pass only this machine's token",
             found.len()
         ),
     }
