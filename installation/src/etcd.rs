@@ -13,7 +13,7 @@ pub(crate) mod metrics;
 pub(crate) mod process;
 pub(crate) mod sync_probe;
 
-pub(crate) use config::{ARBITER_NAME, Access, split_name};
+pub(crate) use config::{ARBITER_NAME, Access, minor, split_name};
 pub use config::{Kind, Launch, MemberConfig, MemberOptions, Members, site_socket, space_quota};
 pub use process::{Binary, check_flags, exec_if_child, find_etcd};
 pub use sync_probe::DiskSpeed;

@@ -210,7 +210,7 @@ async fn each_parameter_of_a_read_has_its_effect() -> Result<()> {
         let scopes = SCOPES.map(|scope| (scope, Effect::Refused));
         for (parameter, expected) in parameters
             .split(' ')
-            .map(|one| (one, *expected))
+            .map(|parameter| (parameter, *expected))
             .chain(scopes)
         {
             let without = send(consul, path, None, "").await?;

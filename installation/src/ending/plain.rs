@@ -15,7 +15,7 @@ use crate::{
     directory::{CERTIFICATE, Directory},
     disk::blocking,
     duties::Driver,
-    etcd::{api::minor, files::DATA, find_etcd},
+    etcd::{files::DATA, find_etcd, minor},
     keys::{Key, split_certificates},
     record::Record,
 };

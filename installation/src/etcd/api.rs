@@ -145,11 +145,6 @@ pub(crate) fn client_address(member: &MemberInfo) -> Option<HostPort> {
     url.strip_prefix("https://")?.parse().ok()
 }
 
-/// The minor version of a release of etcd 3.
-pub(crate) fn minor(version: &str) -> Option<u32> {
-    version.strip_prefix("3.")?.split('.').next()?.parse().ok()
-}
-
 /// Fails unless etcd supports the upgrade. The error names the fix.
 pub(crate) fn check_upgrade(from: &str, to: &str) -> Result<(), String> {
     let parse = |text: &str| {

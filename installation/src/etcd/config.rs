@@ -14,8 +14,6 @@ use meridian_home::cluster::Credentials;
 use meridian_link::route::Router;
 use meridian_runtime::{address::HostPort, tls::Identity};
 
-use super::api::minor;
-
 /// The DNS name that a certificate needs to connect to a site's member.
 const SITE_NAME: &str = "hub.meridian.internal";
 /// The DNS name that a certificate needs to connect to a member of the arbiter.
@@ -285,6 +283,11 @@ impl Launch {
             Kind::Arbiter => ARBITER_NAME,
         }
     }
+}
+
+/// The minor version of a release of etcd 3.
+pub(crate) fn minor(version: &str) -> Option<u32> {
+    version.strip_prefix("3.")?.split('.').next()?.parse().ok()
 }
 
 /// Whether etcd `version` still refuses revoked certificates if HTTP has a socket of its own.

@@ -37,9 +37,9 @@ use tokio::{
 };
 
 use super::{
-    api::{Client, Etcd, Exit, Process, Start, check_upgrade, minor},
+    api::{Client, Etcd, Exit, Process, Start, check_upgrade},
     client::Connection,
-    config::{Access, GRPC_SOCKET, Kind, Launch},
+    config::{Access, GRPC_SOCKET, Kind, Launch, minor},
     files::{DATA, DATABASE},
     log::LogForwarder,
 };

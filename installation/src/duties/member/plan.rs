@@ -29,9 +29,9 @@ use super::hand_over::HandOvers;
 use crate::duties::Next;
 use crate::etcd::{
     Kind, Launch, MemberConfig,
-    api::{Exit, STOP_TIMEOUT, Status, View, check_upgrade, client_address, minor},
+    api::{Exit, STOP_TIMEOUT, Status, View, check_upgrade, client_address},
     files::{Contents, Origin},
-    split_name,
+    minor, split_name,
 };
 
 /// How long a member waits before it joins again a cluster from which it was removed. The wait lets a repair, or the
