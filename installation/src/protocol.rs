@@ -496,8 +496,14 @@ pub(crate) trait Network: Send + Sync {
                 )));
             }
             if Instant::now() >= deadline {
+                let token = match request.join_secret() {
+                    Some(_) => {
+                        "that you have copied the token up to its end, which has the addresses, "
+                    }
+                    None => "",
+                };
                 return Err(Refusal::Unavailable(format!(
-                    "no hub can serve the request: {}. Check that `{run}` runs there, that the port is open and that the clocks agree. \
+                    "no hub can serve the request: {}. Check {token}that `{run}` runs there, that the port is open and that the clocks agree. \
                      A change also needs a working home: see `{status}`",
                     problems.join("; "),
                     run = Advice::Run,

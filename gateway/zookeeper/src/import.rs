@@ -125,8 +125,13 @@ impl Import {
             let result = source.log_in_with_password(user, password).await;
             result.with_context(|| format!("cannot log in to {} (--from-sasl-file)", self.from))?;
         } else if let Some(file) = &self.from_ticket_cache {
-            let cache =
-                std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let cache = std::fs::read(file).map_err(|error| {
+                anyhow::Error::msg(meridian_conf::values::unreadable(
+                    "".as_ref(),
+                    &file.to_string_lossy(),
+                    &error,
+                ))
+            })?;
             let result = source.log_in_with_ticket(cache.into()).await;
             result
                 .with_context(|| format!("cannot log in to {} (--from-ticket-cache)", self.from))?;
@@ -283,8 +288,13 @@ async fn run_pass(
 }
 
 fn read_login(file: &Path) -> Result<Bytes> {
-    let text = meridian_runtime::text::read(file)
-        .with_context(|| format!("cannot read {}", file.display()))?;
+    let text = meridian_runtime::text::read(file).map_err(|error| {
+        anyhow::Error::msg(meridian_conf::values::unreadable(
+            "".as_ref(),
+            &file.to_string_lossy(),
+            &error,
+        ))
+    })?;
     ensure!(
         text.contains(':'),
         "{} must contain USER:PASSWORD",

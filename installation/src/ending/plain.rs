@@ -80,8 +80,21 @@ fn client_flags(dir: &Directory, conf: &Conf, record: &Record, now: i64) -> Resu
     let Some(tls) = &etcd.port.tls else {
         return Ok(flags);
     };
-    flags.push(format!("--cert-file={}", tls.identity.cert.display()));
-    flags.push(format!("--key-file={}", tls.identity.key.display()));
+    for (flag, file, copy) in [
+        ("cert-file", &tls.identity.cert, "etcd-server.crt"),
+        ("key-file", &tls.identity.key, "etcd-server.key"),
+    ] {
+        let contents =
+            std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let plain = meridian_runtime::tls::pem::normalize(&contents);
+        // Unlike the gateway, etcd reads no file with a byte-order mark or with indented lines.
+        let mut file = file.clone();
+        if plain.trim_end().as_bytes() != contents.trim_ascii_end() {
+            dir.write(copy, plain)?;
+            file = dir.path(copy);
+        }
+        flags.push(format!("--{flag}={}", file.display()));
+    }
     if let Some(tls) = checked_tls(conf) {
         dir.write(CLIENT_CAS, trusted_clients(dir, tls, record, now)?)?;
         let file = dir.path(CLIENT_CAS);

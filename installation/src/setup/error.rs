@@ -51,12 +51,8 @@ pub enum SetupError {
     CannotMove { role: Role, id: String },
     #[error("cannot find this machine's address. Pass --address")]
     NoAddress(#[source] io::Error),
-    #[error("cannot read {what}, {}", .file.display())]
-    Unreadable {
-        what: &'static str,
-        file: PathBuf,
-        source: io::Error,
-    },
+    #[error("cannot read {what}: {problem}")]
+    Unreadable { what: &'static str, problem: String },
     #[error("cannot use --issuer-cert and --issuer-key")]
     UnusableIssuer(#[source] Cause),
     /// The machine has failed these checks.

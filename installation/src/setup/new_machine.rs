@@ -317,10 +317,13 @@ impl<'a> NewMachine<'a> {
 pub(super) fn read(what: &'static str, file: &Path) -> Result<Vec<u8>, SetupError> {
     meridian_runtime::text::read(file)
         .map(String::into_bytes)
-        .map_err(|source| SetupError::Unreadable {
+        .map_err(|error| SetupError::Unreadable {
             what,
-            file: file.to_owned(),
-            source,
+            problem: meridian_conf::values::unreadable(
+                "".as_ref(),
+                &file.to_string_lossy(),
+                &error,
+            ),
         })
 }
 

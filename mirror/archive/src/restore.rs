@@ -69,7 +69,7 @@ pub struct Plan {
     /// The installation's newest state. It contains secrets.
     #[serde(skip)]
     pub installation: Option<String>,
-    /// The archive's newest auth revision and users, unless they are the image's or would turn its authentication off.
+    /// The archive's newest auth revision and users, unless they are the image's.
     #[serde(skip)]
     pub newest_users: Option<(u64, Users)>,
     /// The revision at which the new cluster starts.
@@ -257,9 +257,7 @@ impl Archive {
             if let Some(name) = copies.get(&users.digest) {
                 let stored = self.store.get::<()>(name).await?.1.users;
                 plan.newest_users = stored
-                    .filter(|(_, newest)| {
-                        newest.inventory.enabled >= restored.inventory.enabled && newest != restored
-                    })
+                    .filter(|(_, newest)| newest != restored)
                     .map(|(auth_revision, newest)| (auth_revision + AUTH_BUMP, newest));
                 break;
             }

@@ -26,8 +26,7 @@ pub(super) async fn keep_archived(
 ) -> Result<()> {
     let mut differs = false;
     if let Some((auth_revision, users)) = plan.newest_users.take() {
-        replace_users(plan, image, auth_revision, users);
-        differs = true;
+        differs = replace_users(plan, image, auth_revision, users);
     }
     if plan.revision < newest_revision(plan) || is_branch {
         let newest = archive.newest_keys(&prefixes(image)).await;
@@ -56,10 +55,9 @@ pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Im
     }
     let mut differs = false;
     let (auth_revision, users) = download(site).await?;
-    if users.inventory.enabled >= image.users.inventory.enabled && users != image.users {
+    if users != image.users {
         let auth_revision = image.auth_revision.max(auth_revision + AUTH_BUMP);
-        replace_users(plan, image, auth_revision, users);
-        differs = true;
+        differs = replace_users(plan, image, auth_revision, users);
     }
     let records = read_keys(site, &prefixes(image), header.revision).await?;
     differs |= replace_rules(plan, image, &records);
@@ -91,11 +89,25 @@ fn prefixes(image: &Image) -> Vec<String> {
     of_each.flatten().collect()
 }
 
-fn replace_users(plan: &mut Plan, image: &mut Image, auth_revision: u64, users: Users) {
+/// Returns whether the users have changed. Authentication stays on if the image has it on, because an intruder may have turned it off.
+fn replace_users(plan: &mut Plan, image: &mut Image, auth_revision: u64, mut users: Users) -> bool {
+    users.inventory.enabled |= image.users.inventory.enabled;
+    let root = users.inventory.users.get("root");
+    if users.inventory.enabled && !root.is_some_and(|roles| roles.contains("root")) {
+        show_warning(
+            "the newest users have no root, which authentication needs. So the restore has the users and passwords of that \
+             revision. Delete those that you have removed since",
+        );
+        return false;
+    }
+    if users == image.users {
+        return false;
+    }
     plan.users = users.inventory.users.len();
     plan.lacks_users = false;
     image.auth_revision = auth_revision;
     image.users = users;
+    true
 }
 
 /// Returns whether any rule differed.
@@ -114,5 +126,42 @@ fn show_kept(differs: bool) {
             "the restore keeps the newest users, passwords, logins, tokens and ACLs. To restore those of that \
              revision, add --old-users",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn users(is_enabled: bool, names: &[&str]) -> Users {
+        let mut users = Users::default();
+        users.inventory.enabled = is_enabled;
+        for name in names {
+            users
+                .inventory
+                .users
+                .insert((*name).to_owned(), ["root".to_owned()].into());
+        }
+        users
+    }
+
+    #[test]
+    fn deleted_user_stays_deleted_and_authentication_stays_on() {
+        for (was_on, is_on) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut image = Image {
+                revision: Revision::new(1),
+                records: Vec::new(),
+                leases: Vec::new(),
+                auth_revision: 1,
+                users: users(was_on, &["root", "bob"]),
+            };
+            assert!(replace_users(
+                &mut Plan::default(),
+                &mut image,
+                2,
+                users(is_on, &["root"])
+            ));
+            assert_eq!(image.users, users(was_on || is_on, &["root"]));
+        }
     }
 }

@@ -39,8 +39,13 @@ impl Client {
         identity: &Option<tls::Identity>,
     ) -> Result<Self> {
         let read = |file: &PathBuf| {
-            meridian_runtime::text::read(file)
-                .with_context(|| format!("cannot read {}", file.display()))
+            meridian_runtime::text::read(file).map_err(|error| {
+                anyhow::Error::msg(meridian_conf::values::unreadable(
+                    "".as_ref(),
+                    &file.to_string_lossy(),
+                    &error,
+                ))
+            })
         };
         Ok(Self {
             remote: Remote::new(url, ca.as_deref(), identity.clone())?,

@@ -121,8 +121,13 @@ impl Server {
             is_v3: false,
         };
         if let Some(file) = login_file {
-            let login = meridian_runtime::text::read(file)
-                .with_context(|| format!("cannot read {}", file.display()))?;
+            let login = meridian_runtime::text::read(file).map_err(|error| {
+                anyhow::Error::msg(meridian_conf::values::unreadable(
+                    "".as_ref(),
+                    &file.to_string_lossy(),
+                    &error,
+                ))
+            })?;
             let (user, password) = login
                 .trim()
                 .split_once(':')
