@@ -276,11 +276,11 @@ async fn only_local_files_run_scripts() -> Result<()> {
     let gateway = ConsulGateway::start(&plan(&cluster.endpoint(0), "dc1", 2), &lines).await?;
     eventually(TIMEOUT, "the scripts have run", || async {
         let checks = gateway.consul.get("/v1/agent/checks").await?;
-        let found = ["service:web:1", "Own", "slow"].map(|id| &checks[id]["Status"]);
+        let found = ["service:web:2", "Own", "slow"].map(|id| &checks[id]["Status"]);
         ensure!(found == ["passing", "warning", "critical"], "{checks}");
         expect::same(
             "output",
-            &checks["service:web:1"]["Output"],
+            &checks["service:web:2"]["Output"],
             &json!("${fine}\n"),
         )
     })
