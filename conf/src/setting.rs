@@ -115,8 +115,7 @@ impl Setting {
 
     /// Converts the text of a file, which has one value on each line. Returns `None` if it has none, or too many.
     pub fn parse_lines(&self, text: &str) -> Option<Value> {
-        let lines = text.lines().map(str::trim);
-        let values: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
+        let values: Vec<_> = meridian_runtime::text::entries(text).collect();
         match values[..] {
             [] => None,
             _ if self.is_list => Some(values.into()),

@@ -19,6 +19,12 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     }
 }
 
+/// Returns the lines of a list without the spaces around them. Omits empty lines, and comments, which start with `#`.
+pub fn entries(text: &str) -> impl Iterator<Item = &str> {
+    let lines = text.lines().map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
 /// Like [`decode`], but replaces invalid bytes, and returns whether there were any.
 pub(crate) fn decode_lossy(bytes: &[u8]) -> (String, bool) {
     let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);

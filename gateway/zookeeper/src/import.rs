@@ -21,6 +21,7 @@ use crate::{
     acl::digest_identity,
     client::{Client, Transport},
     proto::{ClientRequest, ConnectRequest, Identity},
+    sasl::parse_login,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -295,10 +296,9 @@ fn read_login(file: &Path) -> Result<Bytes> {
             &error,
         ))
     })?;
-    ensure!(
-        text.contains(':'),
-        "{} must contain USER:PASSWORD",
-        file.display()
-    );
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
+    let lines = meridian_runtime::text::entries(&text);
+    match &lines.map(parse_login).collect::<Vec<_>>()[..] {
+        [Some((user, password))] => Ok(format!("{user}:{password}").into()),
+        _ => anyhow::bail!("{} must contain USER:PASSWORD, on one line", file.display()),
+    }
 }

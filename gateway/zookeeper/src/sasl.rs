@@ -149,14 +149,16 @@ fn load<T: Send + Sync + 'static>(
 
 fn parse_users(file: Bytes) -> Option<HashMap<String, String>> {
     let text = meridian_runtime::text::decode(&file).ok()?;
-    let lines = text.lines().filter(|line| !line.trim().is_empty());
-    let logins = lines.map(|line| {
-        line.split_once(':')
-            .filter(|(_, password)| !password.is_empty())
-    });
-    logins
-        .map(|login| login.map(|(user, password)| (user.to_owned(), password.to_owned())))
+    meridian_runtime::text::entries(&text)
+        .map(parse_login)
         .collect()
+}
+
+/// Splits a line of the form `USER:PASSWORD`. Spaces around either part are not part of it.
+pub(crate) fn parse_login(line: &str) -> Option<(String, String)> {
+    let (user, password) = line.split_once(':')?;
+    let [user, password] = [user, password].map(|part| part.trim().to_owned());
+    (!password.is_empty()).then_some((user, password))
 }
 
 fn new_nonce() -> String {
@@ -293,5 +295,17 @@ impl Client {
             0 => response.parse(),
             _ => Err(io::Error::other("the server rejected the login")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_stray_spaces_are_no_part_of_a_login() {
+        let file = "# USER:PASSWORD\r\n#bob:former\r\n ann : two words:#1 \r\n";
+        let expected = [("ann".to_owned(), "two words:#1".to_owned())];
+        assert_eq!(parse_users(file.into()), Some(expected.into()));
     }
 }

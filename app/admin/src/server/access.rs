@@ -104,7 +104,6 @@ pub fn read_tokens(path: &Path) -> Result<Vec<String>, TlsError> {
     const REMEDY: &str = "use a file with one token per line, as `openssl rand -hex 32` prints";
     let text =
         meridian_runtime::text::read(path).map_err(|error| TlsError::new(path, error, REMEDY))?;
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let parse = |line: &str| {
         if line.len() < TOKEN_LENGTH_MIN || !line.bytes().all(|byte| byte.is_ascii_graphic()) {
             let problem =
@@ -113,5 +112,19 @@ pub fn read_tokens(path: &Path) -> Result<Vec<String>, TlsError> {
         }
         Ok(line.to_owned())
     };
-    lines.map(parse).collect()
+    meridian_runtime::text::entries(&text).map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comment_is_no_token() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("tokens");
+        let text = "####################\n# token-of-a-former-operator\ntoken-of-an-operator\n";
+        std::fs::write(&file, text).unwrap();
+        assert_eq!(read_tokens(&file).unwrap(), ["token-of-an-operator"]);
+    }
 }

@@ -108,7 +108,8 @@ fn add_value(
         let text = meridian_runtime::text::decode(&contents(key, &value, base)?);
         let found =
             setting.parse_lines(&text.with_context(|| format!("{key}: cannot read the file"))?);
-        let problem = "the file must have the value, or each entry of a list on its own line";
+        let problem = "the file must have the value, or each entry of a list on its own line. \
+                       A line that starts with # is a comment";
         (secret, found.with_context(|| format!("{key}: {problem}"))?)
     } else if Setting::find(key).map_err(Error::msg)?.kind == Kind::File {
         let encoded = BASE64_STANDARD.encode(contents(key, &value, base)?);
@@ -158,7 +159,7 @@ mod tests {
         let edit = read(single, "the-token\r\n").unwrap();
         assert_eq!(edit.set["gateway.acl.default_token"], "the-token".into());
         let list = "regions.eu.gateway.consul.tokens.file = 'secret'";
-        let edit = read(list, "first,token\n\nsecond-token").unwrap();
+        let edit = read(list, "# Our tokens\nfirst,token\n\n #revoked\nsecond-token").unwrap();
         assert_eq!(
             edit.set["eu/gateway.consul.tokens"],
             vec!["first,token", "second-token"].into()

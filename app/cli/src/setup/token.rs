@@ -154,10 +154,7 @@ pub(super) fn read_from_stdin() -> Result<Token> {
     };
     let text = read.context("cannot read the token from standard input")?;
     let mut found = Vec::<String>::new();
-    for line in text
-        .lines()
-        .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
-    {
+    for line in meridian_runtime::text::entries(&text) {
         match found.last_mut() {
             // Only the first line of a wrapped token has a colon.
             Some(token) if token.contains(':') && !line.contains(':') => *token += line,
