@@ -129,6 +129,13 @@ pub(crate) fn user_name(identity: &Identity) -> &str {
     }
 }
 
+/// Like [`user_name`], for the audit log and the history. A `digest` login without a colon has its password as its name.
+pub(crate) fn public_name(identity: &Identity) -> &str {
+    let name = user_name(identity);
+    let is_password = identity.scheme == "digest" && digest_identity(name.as_bytes()) == *identity;
+    if is_password { "?" } else { name }
+}
+
 /// Returns the `digest` identity of `user:password`.
 pub fn digest_identity(credentials: &[u8]) -> Identity {
     let user = credentials

@@ -16,7 +16,7 @@ pub(crate) fn author(caller: &Caller) -> Author {
         .partition(|identity| identity.scheme == "ip");
     let users = users
         .iter()
-        .map(|user| format!("{}:{}", user.scheme, acl::user_name(user)));
+        .map(|user| format!("{}:{}", user.scheme, acl::public_name(user)));
     let address = addresses.first().map_or("", |address| &address.id);
     Author::from_fields([
         &*users.collect::<Vec<_>>().join(","),

@@ -107,7 +107,10 @@ impl StateFile {
         fs::create_dir_all(dir).map_err(io)?;
         let contents = match fs::read(&path) {
             Ok(bytes) => match FORMAT.decode::<Contents>(&bytes) {
-                Ok(contents) if contents.v == VERSION => contents,
+                Ok(contents) if contents.v == VERSION => Contents {
+                    mismatch: contents.mismatch.map(without_key),
+                    ..contents
+                },
                 Ok(_) | Err(FormatError::Damaged { .. }) => Contents::damaged(),
                 Err(error @ FormatError::Newer { .. }) => {
                     return Err(StateError::Newer(path, error));
@@ -206,6 +209,14 @@ impl DiskSlot {
             work()
         })
         .await
+    }
+}
+
+/// Takes a key and its values out of a reason that release 0.5.0 has stored, because the status shows the reason to everyone.
+fn without_key(reason: String) -> String {
+    match reason.split_once(", key \"") {
+        Some((start, _)) => format!("{start}, a key differs"),
+        None => reason,
     }
 }
 
@@ -308,5 +319,16 @@ mod tests {
             StateFile::open(dir.path()).unwrap().get().record,
             Some(handed)
         );
+    }
+
+    #[tokio::test]
+    async fn stored_mismatch_shows_no_key() {
+        let dir = TempDir::new().unwrap();
+        let reason = r#"at revision 9, key "name" is "value" on the home"#;
+        let state = StateFile::open(dir.path()).unwrap();
+        let update = state.update(|state| state.mismatch = Some(reason.to_owned()));
+        update.await.unwrap();
+        let shown = StateFile::open(dir.path()).unwrap().mismatch();
+        assert_eq!(shown.as_deref(), Some("at revision 9, a key differs"));
     }
 }

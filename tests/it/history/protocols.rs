@@ -357,6 +357,10 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
     all.consul
         .request(Method::GET, "/v1/kv/c?token=wrong-secret", "")
         .await?;
+    all.consul
+        .request(Method::GET, "/v1/acl/token/consul-secret-token", "")
+        .await?;
+    create(&mut all.zookeeper("only-a-secret").await?, "/bare", 0).await?;
     create(&mut all.zookeeper("ann:secret").await?, "/z", 0).await?;
     all.zookeeper("bob:secret")
         .await?
@@ -490,6 +494,8 @@ async fn operators_get_only_what_etcd_grants_and_the_audit_log_has_no_secrets() 
         json!({"event": "write", "protocol": "consul", "keys": ["c"], "outcome": "200"}),
         json!({"event": "write", "protocol": "consul", "keys": ["d"]}),
         json!({"event": "denied", "protocol": "consul", "keys": ["c"], "outcome": "403"}),
+        json!({"event": "denied", "protocol": "consul", "action": "GET acl/token/*"}),
+        json!({"event": "write", "protocol": "zookeeper", "keys": ["/bare"]}),
         json!({"event": "write", "protocol": "zookeeper", "user": "digest:ann", "keys": ["/z"]}),
         json!({"event": "denied", "protocol": "zookeeper", "user": "digest:bob", "keys": ["/z"]}),
         json!({"event": "denied", "protocol": "admin", "action": "POST /keys"}),

@@ -197,6 +197,8 @@ async fn no_error_shows_a_damaged_or_misplaced_secret() -> Result<()> {
             inputs.run(command, &misplaced).await?;
         }
     }
+    let wrapped = "join --dry-run --dir NEW site:eu:start BAD";
+    inputs.run(wrapped, &token[80..]).await?;
     for command in PASSWORD_READERS {
         let output = inputs.run(command, &password).await?;
         ensure!(output.contains("cannot be read"), "{command}: {output}");

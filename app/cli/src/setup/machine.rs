@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use meridian_admin::Level;
 use meridian_advice::Advice;
@@ -107,6 +107,9 @@ pub(crate) struct Join {
     /// A token from `meridian token`, or - to read it from standard input. Other users of the machine can read an argument
     #[arg(env = "MERIDIAN_TOKEN", hide_env_values = true, default_value = "-")]
     token: String,
+    /// The rest of a wrapped token. The parser's own error would quote it.
+    #[arg(hide = true)]
+    rest: Vec<String>,
     #[command(flatten)]
     hubs: Hubs,
     #[command(flatten)]
@@ -401,6 +404,10 @@ pub(super) fn join(
     join: &Join,
     become_owner: impl Fn() -> Result<()>,
 ) -> Result<()> {
+    ensure!(
+        join.rest.is_empty(),
+        "the token must be one argument. Remove the spaces in it, or pass it on standard input"
+    );
     let token: Token = match join.token.as_str() {
         "-" => token::read_from_stdin()?,
         text => text.parse()?,

@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use http::StatusCode;
+use meridian_catalog::permissions::Token;
 use meridian_runtime::audit::{self, Author, Entry, Event};
 use serde_json::Value;
 
@@ -47,10 +48,15 @@ impl AuditedRequest<'_> {
         let mut targets = Vec::new();
         // The id of a prepared query, and some ids under `acl/`, are secrets.
         let is_public = |kind| request.path.starts_with(&format!("/v1/acl/{kind}/"));
+        // People confuse a token's two ids.
+        let is_secret = || {
+            let token = (request.store.catalog).read(|index| index.token(Some(&request.name)));
+            matches!(token, Token::Known(_))
+        };
         if family == "kv" && request.has("recurse") {
             targets.push(format!("{}*", request.name));
         } else if !matches!(family, "acl" | "query")
-            || ["token", "policy", "role"].into_iter().any(is_public)
+            || ["token", "policy", "role"].into_iter().any(is_public) && !is_secret()
         {
             targets.extend(Some(request.name.clone()).filter(|name| !name.is_empty()));
         }
