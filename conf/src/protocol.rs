@@ -69,6 +69,8 @@ pub struct ProtocolTable {
     pub scopes: &'static [(&'static str, Scope)],
     /// Its own keys and tables that restrict clients. They end only when an operator names them.
     pub protections: &'static [&'static str],
+    /// The keys among those that also keep its stored data from etcd's clients. They count even if its ports close.
+    pub data_protections: &'static [&'static str],
     /// The keys and tables that it no longer has, each with the full name that replaces it. They are refused with that name.
     pub renamed: &'static [(&'static str, &'static str)],
     /// Whether a gateway with this table serves etcd clients only if it also has `[gateway.etcd]`.
@@ -97,6 +99,7 @@ impl ProtocolTable {
             advertise_key: None,
             scopes: &[],
             protections: &[],
+            data_protections: &[],
             renamed: &[],
             replaces_etcd: false,
             read,

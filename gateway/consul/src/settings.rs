@@ -38,6 +38,7 @@ pub(crate) static TABLE: ProtocolTable = ProtocolTable {
         ("wan_address", Scope::Machine),
     ],
     protections: &["checks", "dns_tls", "tokens"],
+    data_protections: &["tokens"],
     renamed: &[("acl", "gateway.acl")],
     ..ProtocolTable::new(
         "gateway.consul",

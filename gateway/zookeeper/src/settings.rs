@@ -20,6 +20,7 @@ pub(crate) static TABLE: ProtocolTable = ProtocolTable {
         "sasl.required",
         "sasl.users_file",
     ],
+    data_protections: &["sasl.required"],
     replaces_etcd: true,
     ..ProtocolTable::new(
         "gateway.zookeeper",

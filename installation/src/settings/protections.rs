@@ -58,8 +58,10 @@ impl SharedSettings {
             })
         };
         // A protocol without any setting has no port that would need protection.
-        let mut tables = protocol_tables().iter();
-        let is_closed = tables.any(|table| is_within(key, table.path) && !is_open(table.path));
+        let is_closed = protocol_tables().iter().any(|table| {
+            let is_of_port = |relative| !table.data_protections.contains(&relative);
+            table.relative(key).is_some_and(is_of_port) && !is_open(table.path)
+        });
         !is_closed && Setting::protects(key, value)
     }
 }

@@ -16,6 +16,8 @@ meridian_conf::tables! {
         port: Port = port("listen", "127.0.0.1:1"),
         /// The clients' secrets.
         tokens: Vec<Secret> = or_empty(list(secret())),
+        /// A secret that also protects the stored data.
+        seal: Vec<Secret> = or_empty(list(secret())),
         /// The etcd user.
         login: Option<Login> = all_or_none(Login::read),
     }
@@ -30,7 +32,8 @@ impl ProtocolSettings for Other {
 /// Adds `[gateway.other]` to the settings.
 pub(crate) fn register_protocol() {
     static TABLE: ProtocolTable = ProtocolTable {
-        protections: &["tokens"],
+        protections: &["seal", "tokens"],
+        data_protections: &["seal"],
         ..ProtocolTable::new("gateway.other", "", "other/", |section| {
             Some(Arc::new(Other::read(section)?))
         })
@@ -188,6 +191,16 @@ fn protection_ends_only_by_its_name() {
         assert_eq!(edit(&mut all, &named, 3).unwrap().len(), 1, "{name}");
         assert_eq!(edit(&mut all, &named, 4).unwrap(), [], "{name}");
     }
+}
+
+#[test]
+fn closing_a_port_does_not_end_the_protection_of_its_data() {
+    let mut all = SharedSettings::default();
+    let words = "gateway.other.listen=:1 gateway.other.seal=top-secret";
+    edit(&mut all, words, 1).unwrap();
+    let error = edit(&mut all, "", 2).unwrap_err().to_string();
+    assert!(error.contains(r#"["gateway.other.seal"]"#), "{error}");
+    assert_eq!(edit(&mut all, " gateway.other.seal", 3).unwrap().len(), 2);
 }
 
 #[test]
