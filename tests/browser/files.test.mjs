@@ -49,7 +49,7 @@ test("Consul's keys return from a file with their bytes and flags", async () => 
 
 test("a Nacos namespace is copied through a file, with its types and without its encrypted configs", async () => {
   const client = nacos(NODE);
-  await client.put("staging/SHOP/orders", "a: 1\r\nb: 2", { type: "yaml" });
+  await client.put("staging/SHOP/orders", "a: 1\r\nb: 2", { type: "yaml", desc: "Orders", appName: "shop" });
   await client.put("staging/SHOP/payments", "staging");
   await client.put("staging/SHOP/cipher-aes-database", "c2VjcmV0", { encryptedDataKey: "a2V5" });
   await client.put("production/SHOP/payments", "production");
@@ -61,7 +61,7 @@ test("a Nacos namespace is copied through a file, with its types and without its
   await see(page, "#key-content", "1 to create, 1 to replace, 0 equal");
   await act(page, "Import only new keys");
   await see(page, "#keys-outcome.ok", "Imported 1 keys");
-  const { content, type } = JSON.parse(await client.get("production/SHOP/orders", { show: "all" }));
-  assert.deepEqual([content, type], ["a: 1\r\nb: 2", "yaml"]);
+  const { content, type, desc, appName } = JSON.parse(await client.get("production/SHOP/orders", { show: "all" }));
+  assert.deepEqual([content, type, desc, appName], ["a: 1\r\nb: 2", "yaml", "Orders", "shop"]);
   assert.equal(await client.get("production/SHOP/payments"), "production");
 });

@@ -92,6 +92,15 @@ test("a file of consul kv export is read and written again without a change", ()
   }
 });
 
+test("a ZIP file of Nacos keeps descriptions, applications and tags, in both layouts", () => {
+  const descriptionsIn = (bytes) => nacos.read(bytes, "dev/").entries.map(({ descriptions }) => descriptions);
+  const descriptions = { appName: "shop", configTags: "a,b", desc: "Preise: 1.10\nin €" };
+  const exported = nacos.write([{ name: "dev/SHOP/a.b.yaml", bytes: bytesOf("a: 1"), attribute: "yaml", descriptions }], "dev/");
+  assert.deepEqual(descriptionsIn(exported.bytes), [descriptions]);
+  const older = { "SHOP/a.b.yaml": bytesOf("a: 1"), "SHOP/c": bytesOf("x"), ".meta.yml": bytesOf("SHOP.a.b~yaml.app=shop\r\n") };
+  assert.deepEqual(descriptionsIn(fflate.zipSync(older)), [{ appName: "shop" }, {}]);
+});
+
 test("a ZIP file of Nacos is read into a namespace, and written in the same layout", () => {
   const metadata = "metadata:\n- appName: ''\n  dataId: 1.10\n  desc: null\n  group: SHOP\n  type: yaml\n";
   const files = { "SHOP/": bytesOf(""), "SHOP/1.10": bytesOf("a: 1"), "SHOP/untyped": bytesOf("x"), "a/b/c": bytesOf("x"), ".metadata.yml": bytesOf(metadata) };

@@ -5,7 +5,8 @@
 //   write(entries, prefix) returns { bytes, skipped }
 //   read(bytes, prefix) returns { entries, skipped }
 //
-// An entry is { name, bytes, attribute }, where a null attribute keeps the current one. `skipped` has { name, reason }.
+// An entry is { name, bytes, attribute, descriptions }. A null attribute or an absent description keeps the current one.
+// `skipped` has { name, reason }.
 "use strict";
 
 /** The node gives a developer fewer. */
@@ -49,7 +50,8 @@ async function exportKeys(format, asked) {
   const { names, key: prefix } = asked;
   const all = await loadEntries(names, prefix);
   if (view !== asked) return;
-  const entries = all.filter(({ content }) => content).map(({ key, content, attribute }) => ({ name: nameOf(key), bytes: contentToBytes(content), attribute }));
+  const entries = all.filter(({ content }) => content)
+    .map(({ key, content, attribute, descriptions }) => ({ name: nameOf(key), bytes: contentToBytes(content), attribute, descriptions }));
   const tooLarge = all.filter(({ content }) => !content).map(({ key }) => ({ key, reason: "it is too large for this page; use a client" }));
   const file = format.write(entries, nameOf(prefix));
   const skipped = [...tooLarge, ...withKeys(file.skipped)];
@@ -77,7 +79,7 @@ async function planImport(format, asked, file) {
   const current = new Map((await loadEntries(asked.names, folder)).map((entry) => [nameOf(entry.key), entry]));
   if (view !== asked) return;
   const writes = entries
-    .map(({ name, bytes, attribute }) => ({ key: escapeName(name), content: bytesToContent(bytes), attribute, before: current.get(name) }))
+    .map(({ name, bytes, attribute, descriptions }) => ({ key: escapeName(name), content: bytesToContent(bytes), attribute, descriptions, before: current.get(name) }))
     .filter(changesSomething);
   const creations = writes.filter(({ before }) => !before);
   const replaced = writes.length - creations.length;
@@ -92,8 +94,19 @@ async function planImport(format, asked, file) {
     h("ol.changes", writes.map(importItem)));
 }
 
-function changesSomething({ before, content, attribute }) {
+/**
+ * Returns the names of the descriptions that differ from those of an existing key.
+ * @param {{ descriptions: Record<string, string> }} before
+ * @param {Record<string, string>} [descriptions]
+ * @returns {string[]}
+ */
+function changedDescriptions(before, descriptions = {}) {
+  return Object.keys(descriptions).filter((field) => descriptions[field] !== before.descriptions[field]);
+}
+
+function changesSomething({ before, content, attribute, descriptions }) {
   if (!before?.content || (attribute != null && attribute !== before.attribute)) return true;
+  if (changedDescriptions(before, descriptions).length > 0) return true;
   // Equal bytes can be escaped in different ways.
   const stored = bytesToContent(contentToBytes(before.content));
   return stored.text !== content.text || stored.escaped !== content.escaped;
@@ -107,9 +120,10 @@ function importProblem({ key, content, attribute }) {
 }
 
 /** Only the first differences are shown at once, because each takes time. */
-function importItem({ key, content, attribute, before }, index) {
+function importItem({ key, content, attribute, descriptions, before }, index) {
   const details = () => [
     before && attribute != null && attribute !== before.attribute && h("p.muted", `Its type or flags change from ${before.attribute} to ${attribute}.`),
+    ...(before ? changedDescriptions(before, descriptions) : []).map((field) => h("p.muted", `Its ${field} changes to "${descriptions[field]}".`)),
     before && !before.content && h("p.status.warning", "Its current value is too large to compare."),
     difference(textOf(before), content.text),
   ];
@@ -122,11 +136,11 @@ async function applyImport(writes, folder) {
   const { names } = view;
   const failed = [];
   let written = 0;
-  for (const { key, content, attribute, before } of writes) {
+  for (const { key, content, attribute, descriptions, before } of writes) {
     if (failed.length >= FAILURES_MAX) break;
     showKeysOutcome("notice", `${written + failed.length} of ${writes.length} keys…`);
     try {
-      const { skipped } = await sendKeys({ names, key, command: { write: { version: before?.version ?? null, content, attribute } } });
+      const { skipped } = await sendKeys({ names, key, command: { write: { version: before?.version ?? null, content, attribute, descriptions } } });
       failed.push(...skipped);
       if (skipped.length === 0) written++;
     } catch (error) {

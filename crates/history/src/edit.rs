@@ -71,6 +71,9 @@ pub(crate) async fn write(job: &Job<'_>, request: &Write) -> Result<Line, Error>
     {
         after = Some(job.space.with_file_attribute(item, attribute)?);
     }
+    if let Some(item) = after.take_if(|_| !request.descriptions.is_empty()) {
+        after = Some(job.space.with_descriptions(item, &request.descriptions)?);
+    }
     if before.is_none() && after.is_none() {
         return skip(job, "does not exist").await;
     }

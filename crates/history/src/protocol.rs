@@ -2,6 +2,8 @@
 //!
 //! In both directions, keys are in the form of [`meridian_runtime::escape`]. All other text from clients is escaped too.
 
+use std::collections::BTreeMap;
+
 use meridian_runtime::audit::Author;
 use serde::{Deserialize, Serialize};
 
@@ -169,7 +171,13 @@ pub struct Write {
     pub content: Option<Content>,
     /// The new attribute, in the form of [`Line::Entry`]. `None` keeps the current one.
     pub attribute: Option<String>,
+    /// The descriptions to replace. An empty one deletes the current one.
+    #[serde(default)]
+    pub descriptions: Descriptions,
 }
+
+/// The texts that describe a value to people, by their names in a [`FileFormat`]. They are not escaped.
+pub type Descriptions = BTreeMap<String, String>;
 
 /// A whole value as text that a person can edit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -306,6 +314,8 @@ pub enum Line {
         version: String,
         content: Option<Content>,
         attribute: String,
+        #[serde(default)]
+        descriptions: Descriptions,
     },
     /// The title of the folder `key`.
     Title {

@@ -43,6 +43,7 @@ pub(crate) async fn export(job: &Job<'_>) -> Result<Line, Error> {
             version: version(&item),
             content: has_content.then(|| Content::of(&item.value)),
             attribute: job.space.file_attribute(&item),
+            descriptions: job.space.descriptions(&item),
         };
         job.send(line).await?;
     }

@@ -6,7 +6,7 @@ use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision};
 use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
-use crate::{past::PastError, versions::Versions};
+use crate::{past::PastError, protocol::Descriptions, versions::Versions};
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -218,6 +218,23 @@ pub trait Space: Send + Sync {
         Err(Error::Other(
             "attribute: these names have none. Leave it out".to_owned(),
         ))
+    }
+
+    /// Returns the descriptions that the protocol's exported files store beside a value.
+    fn descriptions(&self, _item: &Item) -> Descriptions {
+        Descriptions::new()
+    }
+
+    /// Returns `item` with some of its [`Space::descriptions`] replaced.
+    fn with_descriptions(&self, _item: Item, _new: &Descriptions) -> Result<Item, Error> {
+        Err(Error::Other(
+            "descriptions: these names have none. Leave them out".to_owned(),
+        ))
+    }
+
+    /// Whether an item has its own access rules, which end with its deletion.
+    fn deletes_rules_with_items(&self) -> bool {
+        false
     }
 
     /// Takes any change of access rules out of an edit. Returns whether there was one.

@@ -41,7 +41,7 @@ pub(crate) const DESCRIPTIONS: [(&str, &str); 7] = [
     ("use", "use"),
 ];
 
-const ATTRIBUTE_BYTES_MAX: usize = 4096;
+pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 4096;
 const AUDIENCE_BYTES_MAX: usize = 128;
 
 /// How often a listener or subscriber that has lost its right, or its replica, checks whether that is back.

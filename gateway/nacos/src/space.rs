@@ -3,20 +3,24 @@
 use bytes::Bytes;
 use meridian_catalog::model::to_json;
 use meridian_history::{
-    Edit, Error, Item, Selection, Space, Versions, Written, write_with_versions,
+    Edit, Error, Item, Selection, Space, Versions, Written, protocol::Descriptions,
+    write_with_versions,
 };
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{KeyRange, LeaseId, Record};
 use meridian_macros::async_trait;
 
 use crate::{
-    configs::{Attributes, Config, known_type},
+    configs::{ATTRIBUTE_BYTES_MAX, Attributes, Config, known_type},
     names::{CONFIGS, ConfigName, Variant},
     versions::KEPT,
 };
 
 /// Nacos' clients encrypt a config whose dataId starts with this.
 const ENCRYPTED_PREFIX: &str = "cipher-";
+
+/// The descriptions that Nacos' ZIP files have.
+const FILE_DESCRIPTIONS: [&str; 3] = ["appName", "configTags", "desc"];
 
 pub(crate) struct Configs;
 
@@ -93,6 +97,30 @@ impl Space for Configs {
             kind: known_type(attribute).to_owned(),
             ..attributes_of(&item)
         };
+        Ok(Item {
+            attributes: to_json(&attributes).into(),
+            ..item
+        })
+    }
+
+    fn descriptions(&self, item: &Item) -> Descriptions {
+        let mut descriptions = attributes_of(item).descriptions;
+        descriptions.retain(|field, _| FILE_DESCRIPTIONS.contains(&&**field));
+        descriptions
+    }
+
+    fn with_descriptions(&self, item: Item, new: &Descriptions) -> Result<Item, Error> {
+        let mut attributes = attributes_of(&item);
+        for (field, text) in new {
+            if !FILE_DESCRIPTIONS.contains(&&**field) || text.len() > ATTRIBUTE_BYTES_MAX {
+                return Err(Error::Other(format!(
+                    "descriptions: use only {}, with at most {ATTRIBUTE_BYTES_MAX} bytes each",
+                    FILE_DESCRIPTIONS.join(", ")
+                )));
+            }
+            attributes.descriptions.insert(field.clone(), text.clone());
+        }
+        attributes.descriptions.retain(|_, text| !text.is_empty());
         Ok(Item {
             attributes: to_json(&attributes).into(),
             ..item
