@@ -725,7 +725,10 @@ theft() {
     eventually refuses 'authentication failed' as_builtin hub secret.hub get greeting
     eventually prints '200 OK' put_in_consul eu-1
     eventually is_archived "$(revision greeting late)"
-    refuses 'another key' meridian restore --from "file://$PWD/archive" --key-file archive.key --dry-run
+    local outdated=(meridian restore --from "file://$PWD/archive" --key-file archive.key --dry-run)
+    refuses 'another key' "${outdated[@]}"
+    eventually is_archived "$(revision greeting later)"
+    refuses 'Use the newest key' "${outdated[@]}" --to-revision "$early"
 
     echo "$SECONDS s: old backups stay restorable, with the newest users"
     prints 'keeps the newest users' meridian restore --to-revision "$early" --dry-run

@@ -53,7 +53,7 @@ impl Selection {
         bar.finish_and_clear();
         let (mut plan, mut image) = restored?;
         if !self.old_users {
-            access::keep_archived(archive, self.branch.is_some(), &mut plan, &mut image).await?;
+            access::keep_archived(archive, self.branch, &mut plan, &mut image).await?;
         }
         let is_enabled =
             (plan.newest_users.as_ref()).is_some_and(|(_, newest)| newest.inventory.enabled);

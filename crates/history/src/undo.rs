@@ -34,8 +34,9 @@ const REVISIONS_BYTES_MAX: usize = 4096;
 
 const NOT_KEPT: &str = "that revision is compacted, and no kept version shows its former value";
 
-/// The edits from the present to the past, each with the reason to leave it out, and the ranges that hold them.
-type Difference = (Vec<(Edit, Option<&'static str>)>, Vec<KeyRange>);
+/// The edits from the present to the past, each with the reason to leave it out; the ranges that hold them; and the oldest
+/// revision to which they return.
+type Difference = (Vec<(Edit, Option<&'static str>)>, Vec<KeyRange>, Revision);
 
 type Names = BTreeSet<Vec<u8>>;
 
@@ -48,7 +49,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         (None, None) => None,
     };
     let mut room = STATE_BYTES_MAX;
-    let (difference, ranges) = match (to, &request.revisions) {
+    let (mut difference, ranges, oldest) = match (to, &request.revisions) {
         (Some(to), None) => return_to(job, to, at, &mut room).await?,
         (None, Some(revisions)) => revert(job, revisions, at, &mut room).await?,
         _ => {
@@ -57,13 +58,19 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
             ));
         }
     };
+    let mut with_last_rules = Names::new();
+    if !request.access && job.space.deletes_rules_with_items() {
+        let edits = difference.iter_mut().map(|(edit, _)| edit).collect();
+        with_last_rules = keep_last_rules(job, edits, &ranges, (oldest, at)).await?;
+    }
     let mut edits = Vec::new();
     let mut skipped = Vec::new();
     let mut hasher = DefaultHasher::new();
     let mut kept_rules = 0;
     for (mut edit, reason) in difference {
         // Earlier rules may let in whom the operator has locked out since.
-        let keeps_rules = !request.access && job.space.keep_access(&mut edit);
+        let keeps_rules = !request.access && job.space.keep_access(&mut edit)
+            || with_last_rules.contains(&edit.name);
         let is_only_rules =
             keeps_rules && content(edit.before.as_ref()) == content(edit.after.as_ref());
         let is_owned = !request.leased
@@ -140,6 +147,41 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     })
 }
 
+/// Gives each item that returns from a deletion the last access rules that it has had. Returns the names whose rules that changes.
+async fn keep_last_rules(
+    job: &Job<'_>,
+    edits: Vec<&mut Edit>,
+    ranges: &[KeyRange],
+    (after, until): (Revision, Revision),
+) -> Result<Names, Error> {
+    let mut returning = BTreeMap::new();
+    for edit in edits {
+        if let (None, Some(item)) = (&edit.before, &edit.after) {
+            returning.insert(edit.name.clone(), (item.attributes.clone(), edit));
+        }
+    }
+    if returning.is_empty() {
+        return Ok(Names::new());
+    }
+    let mut follow = |_, _, later: Edit| {
+        if let Some((_, edit)) = returning.get_mut(&later.name) {
+            edit.before = later.after.or(later.before);
+            job.space.keep_access(edit);
+            edit.before = None;
+        }
+        Ok(())
+    };
+    let coverage = job.coverage(after, until).await;
+    let parts = coverage.parts(after, until);
+    for range in ranges {
+        job.walk(range, &parts, &mut follow).await?;
+    }
+    returning.retain(|_, (former, edit)| {
+        (edit.after.as_ref()).is_some_and(|item| item.attributes != *former)
+    });
+    Ok(returning.into_keys().collect())
+}
+
 async fn return_to(
     job: &Job<'_>,
     to: Revision,
@@ -167,7 +209,7 @@ async fn return_to(
     edits.retain(|edit| content(edit.before.as_ref()) != content(edit.after.as_ref()));
     edits.sort_by(|a, b| a.name.cmp(&b.name));
     let edits = edits.into_iter().map(|edit| (edit, None));
-    Ok((edits.chain(not_kept(unknown)).collect(), ranges))
+    Ok((edits.chain(not_kept(unknown)).collect(), ranges, to))
 }
 
 /// Returns the selected items at a revision, and the names whose state at that revision is unknown.
@@ -329,7 +371,7 @@ async fn revert(
             reason,
         ))
     });
-    Ok((edits.chain(not_kept(unknown)).collect(), ranges))
+    Ok((edits.chain(not_kept(unknown)).collect(), ranges, after))
 }
 
 async fn apply(

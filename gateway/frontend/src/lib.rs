@@ -19,7 +19,7 @@ use meridian_catalog::{
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{DerivedState, Engine, FrontendStatus, quota::Content};
 use meridian_history::{Author, Claim, Permissions, Space, protocol::Presentation};
-use meridian_keyspace::{KeyRange, KeyScope, Record, SharedKeyspace};
+use meridian_keyspace::{Commit, KeyRange, KeyScope, Record, Revision, SharedKeyspace};
 use meridian_runtime::{
     TaskGroup,
     accept::Server,
@@ -100,6 +100,15 @@ pub trait Protocol: Sync {
         false
     }
 
+    /// Returns the access rules that `newest` lacks because the data that they protect was deleted after the `restored` revision.
+    fn deleted_rules(
+        &self,
+        _restored: (Revision, &[Record]),
+        _newest: &[Record],
+    ) -> Vec<Box<dyn DeletedRules>> {
+        Vec::new()
+    }
+
     /// Its subcommand of `meridian import`.
     fn import(&self) -> Option<Command> {
         None
@@ -114,6 +123,18 @@ pub trait Protocol: Sync {
     fn example(&self) -> Option<Example> {
         None
     }
+}
+
+/// Access rules whose last state only the log after a restored revision shows.
+pub trait DeletedRules {
+    /// Returns the prefix of the etcd keys that hold them.
+    fn prefix(&self) -> &str;
+
+    /// Takes the next revision with keys under that prefix.
+    fn apply(&mut self, commit: Commit);
+
+    /// Gives the `restored` keys the last state of these rules. Returns whether any differed.
+    fn keep_last(&self, restored: &mut Vec<Record>) -> bool;
 }
 
 /// A frontend whose ports are bound.

@@ -1,36 +1,48 @@
 //! The ACLs of a tree as a whole: whether they protect anything, and how they outlast a restore (decision 0058).
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
+use meridian_frontend::DeletedRules;
 use meridian_keyspace::{
-    KeyRange, RangeQuery, Record, Revision, SharedKeyspace, record::Fields, shared::Step,
+    Commit, KeyRange, RangeQuery, Record, Revision, SharedKeyspace, record::Fields, shared::Step,
 };
 
 use crate::{
     acl,
+    history::{PastNode, PastTree},
     journal::Journal,
-    jute::decode,
-    node::Node,
+    node::{Node, node_key},
     settings::PREFIX,
-    store::{CHECKPOINT, NODES, UNDO, Writes, value_of},
+    store::{CHECKPOINT, JOURNAL, NODES, UNDO, Writes},
 };
 
 /// Whether the tree under `prefix` has a node whose ACL names someone. With `needs_login`, any node counts.
 pub(crate) fn is_protected(keys: &Arc<SharedKeyspace>, prefix: &str, needs_login: bool) -> bool {
-    let nodes = KeyRange::prefix([prefix, NODES].concat().as_bytes());
-    let scan = keys.scan(RangeQuery::of(nodes.span()));
+    let range = KeyRange::prefix(prefix.as_bytes());
+    let scan = keys.scan(RangeQuery::of(range.span()));
     let mut scan = scan.expect("the current revision is readable");
-    let is_restricted = |record: &Record| {
-        decode::<Node>(&mut value_of(record)).is_ok_and(|node| acl::names_someone(&node.acl))
+    let mut records = Vec::new();
+    while scan.step(&mut |record| records.push(record.clone())) == Step::More {}
+    // The newest nodes are only in the journal.
+    let has = |name: &str| {
+        let start = [prefix, name].concat();
+        (records.iter()).any(|record| record.key().starts_with(start.as_bytes()))
     };
-    let mut is_found = false;
-    loop {
-        let step = scan.step(&mut |record| is_found |= needs_login || is_restricted(record));
-        if is_found || step != Step::More {
-            return is_found;
-        }
+    if needs_login && (has(NODES) || has(JOURNAL)) {
+        return true;
     }
+    let (tree, _) = load(prefix, &records);
+    nodes(&tree).any(|(_, node)| acl::names_someone(&node.acl))
+}
+
+/// Returns each node with its key.
+fn nodes(tree: &Journal) -> impl Iterator<Item = (String, Node)> {
+    let keys = (tree.store.names(NODES).into_iter()).map(|name| [NODES, &name].concat());
+    keys.filter_map(|key| tree.store.load(&key).map(|node| (key, node)))
 }
 
 /// Returns the prefixes of the trees in `records`. A restore has no settings that would name them.
@@ -43,24 +55,80 @@ pub(crate) fn trees(records: &[Record]) -> Vec<String> {
     };
     let with_root: HashSet<_> = before(NODES).collect();
     let custom = before(CHECKPOINT).filter(|start| *start != PREFIX && with_root.contains(start));
-    // A tree has neither key before its first checkpoint.
-    let is_default_used =
-        (records.iter()).any(|record| record.key().starts_with(PREFIX.as_bytes()));
-    let all = custom.chain(is_default_used.then_some(PREFIX));
-    all.map(str::to_owned).collect()
+    // A tree has its built-in nodes before it has any key.
+    custom.chain([PREFIX]).map(str::to_owned).collect()
+}
+
+/// Follows the ACLs of the restored nodes that were deleted since, up to their deletion.
+struct DeletedNodes {
+    prefix: String,
+    tree: PastTree,
+    /// By their keys.
+    nodes: HashMap<String, Node>,
+}
+
+/// Returns `None` unless the tree under `prefix` has a persistent node at `revision` that it lacks in `newest`.
+pub(crate) fn follow_deleted(
+    prefix: String,
+    (revision, restored): (Revision, &[Record]),
+    newest: &[Record],
+) -> Option<Box<dyn DeletedRules>> {
+    let (newest, _) = load(&prefix, newest);
+    let is_deleted = |(key, node): &(String, Node)| {
+        let new = newest.store.load::<Node>(key);
+        node.stat.ephemeral_owner == 0 && new.is_none_or(|new| new.stat.czxid != node.stat.czxid)
+    };
+    let (past, _) = load(&prefix, restored);
+    let nodes: HashMap<_, _> = nodes(&past).filter(is_deleted).collect();
+    if nodes.is_empty() {
+        return None;
+    }
+    let tree = PastTree::new(&prefix, revision, under(&prefix, restored));
+    Some(Box::new(DeletedNodes {
+        prefix,
+        tree,
+        nodes,
+    }))
+}
+
+impl DeletedRules for DeletedNodes {
+    fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    fn apply(&mut self, commit: Commit) {
+        for (path, later, _) in self.tree.apply_commit(commit) {
+            if let Some(node) = self.nodes.get_mut(&node_key(&path))
+                && let Some(later) = later.map(PastNode::into_node)
+                && node.must_take_acl_of(&later)
+            {
+                node.acl = later.acl;
+            }
+        }
+    }
+
+    fn keep_last(&self, restored: &mut Vec<Record>) -> bool {
+        take_acls(&self.prefix, restored, |key| self.nodes.get(key).cloned())
+    }
 }
 
 /// Gives each node of the tree under `prefix` in `restored` the ACL that its path has in `newest`. Returns whether any differed.
 pub(crate) fn keep_newest(prefix: &str, restored: &mut Vec<Record>, newest: &[Record]) -> bool {
-    let (mut tree, revision) = load(prefix, restored);
     let (newest, _) = load(prefix, newest);
+    take_acls(prefix, restored, |key| newest.store.load(key))
+}
+
+/// `later` returns a later state of the node with a key.
+fn take_acls(
+    prefix: &str,
+    restored: &mut Vec<Record>,
+    later: impl Fn(&str) -> Option<Node>,
+) -> bool {
+    let (mut tree, revision) = load(prefix, restored);
     let mut writes = Writes::default();
-    for name in tree.store.names(NODES) {
-        let key = [NODES, &name].concat();
-        if let (Some(mut node), Some(new)) = (
-            tree.store.load::<Node>(&key),
-            newest.store.load::<Node>(&key),
-        ) && node.must_take_acl_of(&new)
+    for (key, mut node) in nodes(&tree) {
+        if let Some(new) = later(&key)
+            && node.must_take_acl_of(&new)
         {
             node.acl = new.acl;
             node.stat.aversion = node.stat.aversion.wrapping_add(1);
@@ -91,13 +159,18 @@ pub(crate) fn keep_newest(prefix: &str, restored: &mut Vec<Record>, newest: &[Re
     true
 }
 
-/// Returns the tree under `prefix`, and the revision of its last write.
+/// Returns the tree under `prefix`, and the revision of its last write. An unused tree gets that of the other keys.
 fn load(prefix: &str, records: &[Record]) -> (Journal, Revision) {
-    let own = (records.iter()).filter(|record| record.key().starts_with(prefix.as_bytes()));
-    let own: Vec<Record> = own.cloned().collect();
-    let revision = own.iter().map(Record::mod_revision).max();
+    let own = under(prefix, records);
+    let written = if own.is_empty() { records } else { &own };
+    let revision = written.iter().map(Record::mod_revision).max();
     let revision = revision.unwrap_or(Revision::new(1));
     (Journal::of_records(prefix, revision, own), revision)
+}
+
+fn under(prefix: &str, records: &[Record]) -> Vec<Record> {
+    let own = (records.iter()).filter(|record| record.key().starts_with(prefix.as_bytes()));
+    own.cloned().collect()
 }
 
 /// Returns `old` if it has this value, or else the record that a put at `revision` makes.
@@ -122,12 +195,10 @@ mod tests {
     use super::*;
     use crate::{
         command::Command,
-        history::PastTree,
         journal::EntryHeader,
         jute::Encode,
         node::Caller,
         proto::{Acl, ClientRequest, Identity, NewNode},
-        store::JOURNAL,
     };
 
     fn only(user: &str) -> Vec<Acl> {
@@ -228,5 +299,57 @@ mod tests {
         let replica = load(PREFIX, &keys).0.store.replica;
         assert!(!is_protected(&replica, PREFIX, false));
         assert!(is_protected(&replica, PREFIX, true));
+    }
+
+    fn acl_of(records: &[Record], path: &str) -> Bytes {
+        Node::load(&load(PREFIX, records).0.store, path)
+            .unwrap()
+            .acl
+    }
+
+    #[test]
+    fn node_is_protected_before_its_checkpoint() {
+        let replica = |keys: &[Record]| load(PREFIX, keys).0.store.replica;
+        assert!(!is_protected(&replica(&[]), PREFIX, true));
+        let open = journal(&[create("/a", Acl::world(Acl::ALL))]);
+        assert!(is_protected(&replica(&open), PREFIX, true));
+        let restricted = journal(&[create("/a", only("ann"))]);
+        assert!(is_protected(&replica(&restricted), PREFIX, false));
+    }
+
+    #[test]
+    fn root_stays_closed_if_either_tree_is_unused() {
+        let closed = journal(&[set_acl("/", only("ann"))]);
+        for (mut restored, newest) in [(Vec::new(), &closed[..]), (closed.clone(), &[])] {
+            for prefix in trees(&restored) {
+                keep_newest(&prefix, &mut restored, newest);
+            }
+            assert_eq!(acl_of(&restored, "/"), only("ann").to_bytes());
+        }
+    }
+
+    #[test]
+    fn deleted_node_returns_with_its_last_acl() {
+        let path = "/a".to_owned();
+        let all = journal(&[
+            create(&path, only("thief")),
+            set_acl(&path, only("ann")),
+            ClientRequest::Delete { path, version: -1 },
+        ]);
+        let mut restored = all[..1].to_vec();
+        let follow = |newest| {
+            let revision = all[0].mod_revision();
+            follow_deleted(PREFIX.to_owned(), (revision, &all[..1]), newest)
+        };
+        assert!(follow(&all[..2]).is_none());
+        let mut deleted = follow(&all).unwrap();
+        for record in &all[1..] {
+            deleted.apply(Commit {
+                revision: record.mod_revision(),
+                records: vec![record.clone()],
+            });
+        }
+        assert!(deleted.keep_last(&mut restored));
+        assert_eq!(acl_of(&restored, "/a"), only("ann").to_bytes());
     }
 }

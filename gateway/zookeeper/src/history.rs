@@ -43,6 +43,10 @@ impl PastNode {
         self.node.to_bytes()
     }
 
+    pub(crate) fn into_node(self) -> Node {
+        self.node
+    }
+
     /// Puts a node together again.
     pub fn from_parts(mut metadata: Bytes, data: Bytes) -> Option<Self> {
         let node: Node = decode(&mut metadata).ok()?;
@@ -105,7 +109,7 @@ impl PastNode {
             format!(
                 "{}:{}:{letters}",
                 entry.identity.scheme,
-                acl::user_name(&entry.identity)
+                acl::public_name(&entry.identity)
             )
         });
         match &*entries.collect::<Vec<_>>().join(",") {
@@ -191,9 +195,16 @@ impl PastTree {
     /// Applies the next change under the prefix. Returns the nodes that its commands have touched, as they are now,
     /// each with the last client that did so.
     pub fn apply(&mut self, change: &Change) -> Vec<(String, Option<PastNode>, Option<Author>)> {
+        self.apply_commit(Commit::from(change))
+    }
+
+    pub(crate) fn apply_commit(
+        &mut self,
+        commit: Commit,
+    ) -> Vec<(String, Option<PastNode>, Option<Author>)> {
         let keys = self.0.store.replica.clone();
         // A keyspace takes only consecutive revisions. Fill the gaps with a key outside the prefix.
-        while keys.revision().next() < change.revision {
+        while keys.revision().next() < commit.revision {
             let revision = keys.revision().next();
             let records = vec![Record::new(Fields {
                 key: &[0],
@@ -205,8 +216,8 @@ impl PastTree {
             let _ = keys.apply(Commit { revision, records });
         }
         let mut touched = BTreeMap::new();
-        if keys.apply(Commit::from(change)).is_ok() {
-            self.0.apply(change, &mut |result| {
+        if let Ok(change) = keys.apply(commit) {
+            self.0.apply(&change, &mut |result| {
                 let events = result
                     .events
                     .into_iter()

@@ -104,7 +104,9 @@ impl Node {
     ///
     /// A client that has created a deleted node again as an open one has not decided to publish the earlier data.
     pub(crate) fn must_take_acl_of(&self, present: &Self) -> bool {
-        let is_same_node = self.stat.czxid == present.stat.czxid;
+        // The built-in nodes of a tree that was deleted and begun again have the same zxid, and an earlier version.
+        let is_same_node =
+            self.stat.czxid == present.stat.czxid && self.stat.aversion <= present.stat.aversion;
         self.acl != present.acl && (is_same_node || acl::names_someone(&present.acl))
     }
 

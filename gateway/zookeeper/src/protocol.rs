@@ -6,14 +6,14 @@ use anyhow::Result;
 use meridian_conf::{Conf, Login, ProtocolTable};
 use meridian_engine::{Engine, quota::Content};
 use meridian_frontend::{
-    Opened, Protocol,
+    DeletedRules, Opened, Protocol,
     command::Command,
     example::{Example, ExampleFlag, ExamplePort},
     login::{default_frontend_login, operators_login},
     port, scope_problem,
 };
 use meridian_history::{Claim, protocol::Presentation};
-use meridian_keyspace::{KeyRange, KeyScope, Record, SharedKeyspace};
+use meridian_keyspace::{KeyRange, KeyScope, Record, Revision, SharedKeyspace};
 use meridian_runtime::{telemetry::Metric, tls};
 
 use crate::{
@@ -132,6 +132,16 @@ impl Protocol for ZooKeeper {
 
     fn access_prefixes(&self, restored: &[Record]) -> Vec<String> {
         access::trees(restored)
+    }
+
+    fn deleted_rules(
+        &self,
+        restored: (Revision, &[Record]),
+        newest: &[Record],
+    ) -> Vec<Box<dyn DeletedRules>> {
+        let trees = access::trees(restored.1).into_iter();
+        let followed = trees.filter_map(|prefix| access::follow_deleted(prefix, restored, newest));
+        followed.collect()
     }
 
     fn keep_access(&self, restored: &mut Vec<Record>, newest: &[Record]) -> bool {

@@ -120,7 +120,10 @@ impl Space for Znodes {
         Ok(node_item(&node.ok_or_else(invalid)?))
     }
 
-    /// A node that was deleted has no present ACL, so it returns with its former one.
+    fn deletes_rules_with_items(&self) -> bool {
+        true
+    }
+
     fn keep_access(&self, edit: &mut Edit) -> bool {
         let nodes = [&edit.before, &edit.after].map(|item| item.as_ref().and_then(past_node));
         let [Some(present), Some(past)] = nodes else {

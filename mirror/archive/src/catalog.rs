@@ -224,8 +224,13 @@ impl Archive {
             && links.is_empty()
         {
             return Err(ArchiveError::Invalid(format!(
-                "no object in {} can be read: {name} {problem}. Check the key and the URL",
-                self.store.url
+                "no object in {} can be read: {name} {problem}. {}",
+                self.store.url,
+                if self.store.is_key_wrapped() {
+                    "The key has a space or a line break in it; remove that"
+                } else {
+                    "Check the key and the URL"
+                }
             )));
         }
         catalog.data = self.store.list("data").await?;
@@ -313,6 +318,20 @@ impl Catalog {
             .filter(|name| !present.contains(&**name));
         self.damage.extend(missing.map(|name| (name, MISSING)));
         Ok(())
+    }
+
+    /// The number of objects that cannot be read and directly follow the chain, so that they may have later revisions. A merged
+    /// object counts with all its numbers. An object after a gap does not count, because a stray one must not stop a restore.
+    pub(crate) fn unreadable_end(&self) -> u64 {
+        let head = self.chain.last().map_or(0, |head| head.last);
+        let mut end = head;
+        // The names sort by their first number.
+        for (first, last) in self.listed.values() {
+            if *first <= end.saturating_add(1) {
+                end = end.max(*last);
+            }
+        }
+        end - head
     }
 
     /// The name of the installation's newest state.

@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
+use futures_util::TryStreamExt;
 use meridian_home::cluster::Users;
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
+use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision, prefix_end};
 use meridian_standby::{bootstrap::Image, reserved::GUARD};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -72,6 +73,9 @@ pub struct Plan {
     /// The archive's newest auth revision and users, unless they are the image's.
     #[serde(skip)]
     pub newest_users: Option<(u64, Users)>,
+    /// The number of objects at the archive's end that cannot be read.
+    #[serde(skip)]
+    pub unreadable_end: u64,
     /// The revision at which the new cluster starts.
     pub new_revision: i64,
     /// The number of keys.
@@ -177,6 +181,32 @@ impl Archive {
                 result => return result.map(|_ttls| (revision, records)),
             }
         }
+    }
+
+    /// Passes the keys in `range` of each revision after `revision` to `visit`, up to the end of `branch` or the next gap.
+    pub async fn commits_after(
+        &self,
+        revision: i64,
+        branch: Option<u64>,
+        range: &KeyRange,
+        mut visit: impl FnMut(Commit),
+    ) -> Result {
+        let catalog = self.catalog(BTreeMap::new()).await?;
+        let runs = catalog.runs(branch.unwrap_or(u64::MAX));
+        let Some((run, _)) = find(&runs, revision) else {
+            return Ok(());
+        };
+        let mut log = self.store.log(run, revision, run.end().1);
+        while let Some((_, mut body)) = log.try_next().await? {
+            body.records.retain(|record| range.contains(record.key()));
+            for records in (body.records).chunk_by(|a, b| a.mod_revision() == b.mod_revision()) {
+                visit(Commit {
+                    revision: records[0].mod_revision(),
+                    records: records.to_vec(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Returns what time it was `age` ago. This machine's clock may be wrong, so it waits for the archive's next object.
@@ -285,7 +315,9 @@ impl Archive {
             .ok_or_else(|| ArchiveError::Invalid(format!("{url} has no archive. Check the URL")))?;
         let (end, last) = newest.end();
         // An unusable object at the end may have any revision and any time.
-        let is_complete = end.last >= catalog.end.min(until);
+        let unreadable_end = catalog.unreadable_end();
+        let is_complete =
+            end.last >= catalog.end.min(until) && (unreadable_end == 0 || until != u64::MAX);
         let timeline = Timeline::new(&self.store, &runs);
         let complete = newest.complete();
         let end_ms = *timeline.bounds(complete, complete.header.time_ms).start();
@@ -313,6 +345,7 @@ impl Archive {
             windows: windows(&runs),
             contents: contents(catalog, until),
             warnings: catalog.problems().collect(),
+            unreadable_end,
             new_revision: highest.max().unwrap_or(0) + BUMP + age_ms as i64 * BUMP_PER_MS,
             ..Plan::default()
         };

@@ -305,6 +305,22 @@ fn lost_revisions_are_only_in_their_branch() {
 }
 
 #[test]
+fn an_unreadable_merged_object_shows_that_the_archive_goes_on() {
+    simulate(1, async |world| {
+        world.start("a");
+        world.work(10).await;
+        sleep(secs(20)).await;
+        world.nodes.clear();
+        let early = Target::Revision(world.restore(Target::Latest).await.unwrap().0.revision);
+        let end = world.archive.catalog([].into()).await.unwrap().end;
+        let merged = crate::format::log_name(end + 1, end + 2);
+        world.bucket.overwrite(&merged, "another key").await;
+        assert!(world.restore(Target::Latest).await.is_err());
+        assert_eq!(world.restore(early).await.unwrap().0.unreadable_end, 2);
+    });
+}
+
+#[test]
 fn an_emptied_bucket_is_reported_and_filled_again() {
     for prefix in ["", "log/", "data/"] {
         simulate(1, async |world| {

@@ -402,6 +402,12 @@ impl Store {
         Ok((serde_json::from_slice(&header).map_err(|_| damaged())?, end))
     }
 
+    /// Whether the current key is text with a space or a line break in it.
+    pub(crate) fn is_key_wrapped(&self) -> bool {
+        let file = (self.key_file)();
+        str::from_utf8(split_keys(&file)[0]).is_ok_and(|key| key.contains(char::is_whitespace))
+    }
+
     fn unseal(&self, name: &str, object: &[u8], index: u8, part: &[u8]) -> Option<Vec<u8>> {
         split_keys(&(self.key_file)()).into_iter().find_map(|key| {
             let mut part = part.to_vec();

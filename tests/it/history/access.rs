@@ -1,4 +1,6 @@
-//! An undo gives nobody access back, unless the operator asks for that.
+//! An undo or a restore gives nobody access back, unless the operator asks for that.
+
+use std::fs;
 
 use anyhow::{Context, Result};
 use http::Method;
@@ -53,6 +55,65 @@ async fn undo_keeps_a_narrowed_acl() -> Result<()> {
             watch: false,
         };
         same(expected, ann.call(read).await?.header.error, error)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_node_returns_with_its_last_acl() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    fs::create_dir(home.dir().join("archive"))?;
+    let url = format!("file://{}/archive", home.dir().display());
+    let mut plan = GatewayPlan::new(home.endpoints());
+    for (key, value) in [("URL", &*url), ("ALLOW_UNENCRYPTED", "true")] {
+        let variable = format!("MERIDIAN__ARCHIVE__{key}");
+        plan.env.push((variable, value.into()));
+    }
+    let all = Everything::start(&home, plan, "").await?;
+    let admin = all.gateway.admin;
+    let wait_for_archive = async || {
+        let revision = home.connect(0)?.revision().await?;
+        let check = format!("restore --from {url} --to-revision {revision} --dry-run");
+        poll("it is archived", || async { run(admin, &check, 0, "") }).await?;
+        anyhow::Ok(revision)
+    };
+    let mut ann = all.zookeeper("ann:secret").await?;
+    create(&mut ann, "/a", 0).await?;
+    let good = wait_for_archive().await?;
+    let (path, version) = ("/a".to_owned(), -1);
+    let narrow = ClientRequest::SetAcl {
+        path: path.clone(),
+        acl: vec![Acl {
+            permissions: Acl::ALL,
+            identity: Identity::new("ip", "10.0.0.1"),
+        }],
+        version,
+    };
+    same("the error", ann.call(narrow).await?.header.error, 0)?;
+    let undo = format!("undo --zookeeper /a --to-revision {good} --yes");
+    for (flag, error) in [("", NO_AUTH), (" --include-access", 0)] {
+        let delete = ClientRequest::Delete {
+            path: path.clone(),
+            version,
+        };
+        same("the error", ann.call(delete).await?.header.error, 0)?;
+        wait_for_archive().await?;
+        let file = home.dir().join(format!("snapshot{error}"));
+        let restore = format!(
+            "restore --from {url} --to-revision {good} --snapshot {}{}",
+            file.display(),
+            flag.replace("include-access", "old-users")
+        );
+        run(admin, &restore, 0, "Restored")?;
+        let is_narrow = String::from_utf8_lossy(&fs::read(file)?).contains("10.0.0.1");
+        same(&restore, is_narrow, error == NO_AUTH)?;
+
+        run(admin, &format!("{undo}{flag}"), 0, "Changed 1")?;
+        let read = ClientRequest::GetData {
+            path: path.clone(),
+            watch: false,
+        };
+        same(flag, ann.call(read).await?.header.error, error)?;
     }
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use meridian_archive::{AUTH_BUMP, Archive, Plan};
+use anyhow::{Context, Result, ensure};
+use meridian_archive::{AUTH_BUMP, Archive, ArchiveError, Plan};
 use meridian_home::cluster::{Cluster, Users};
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_node::PROTOCOLS;
@@ -17,13 +17,22 @@ const SITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes the access rules from the newest revision that `archive` can restore.
 ///
-/// With `is_branch`, the plan shows a history that the home has lost, and not the archive's end.
+/// With a `branch`, the plan shows a history that the home has lost, and not the archive's end.
 pub(super) async fn keep_archived(
     archive: &Archive,
-    is_branch: bool,
+    branch: Option<u64>,
     plan: &mut Plan,
     image: &mut Image,
 ) -> Result<()> {
+    // One object has no more than the second that any restore may lack.
+    ensure!(
+        plan.unreadable_end <= 1,
+        "the archive's {} newest objects are damaged or were written with another key, so its newest users, tokens and ACLs \
+         are unknown. Use the newest key. If you have no other, add --old-users, which gives access back to all who had it \
+         at that revision",
+        plan.unreadable_end
+    );
+    let is_branch = branch.is_some();
     let mut differs = false;
     if let Some((auth_revision, users)) = plan.newest_users.take() {
         differs = replace_users(plan, image, auth_revision, users);
@@ -37,11 +46,38 @@ pub(super) async fn keep_archived(
             ));
         }
         if revision >= plan.revision || is_branch {
+            differs |= keep_deleted(archive, branch, plan, image, &records).await?;
             differs |= replace_rules(plan, image, &records);
         }
     }
     show_kept(differs);
     Ok(())
+}
+
+/// Gives data that `newest` lacks the last rules that it has had. Returns whether any differed.
+async fn keep_deleted(
+    archive: &Archive,
+    branch: Option<u64>,
+    plan: &mut Plan,
+    image: &mut Image,
+    newest: &[Record],
+) -> Result<bool> {
+    let mut differs = false;
+    for protocol in PROTOCOLS {
+        let restored = (Revision::new(plan.revision), &image.records[..]);
+        for mut rules in protocol.deleted_rules(restored, newest) {
+            let range = KeyRange::prefix(rules.prefix().as_bytes());
+            let apply = |commit| rules.apply(commit);
+            match (archive.commits_after(plan.revision, branch, &range, apply)).await {
+                Err(error @ ArchiveError::Damaged(..)) => plan.warnings.push(format!(
+                    "{error}, so data that was deleted after it may return with an earlier ACL"
+                )),
+                read => read.context("cannot read the last ACLs of deleted data")?,
+            }
+            differs |= rules.keep_last(&mut image.records);
+        }
+    }
+    Ok(differs)
 }
 
 /// Takes the access rules from the `site`'s own etcd, if it responds and is not behind the archive. An archive that has
