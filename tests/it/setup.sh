@@ -88,6 +88,8 @@ quickstart() { page quickstart.md; }
 readme() {
     cargo() {
         while [ "$1" != -- ]; do shift; done
+        # The background shell truncates the log only later, so the wait could find the line of the previous start.
+        rm -f dev.log
         meridian "${@:2}" &>dev.log &
         pid[dev]=$!
         eventually grep -q 'Press Ctrl-C' dev.log
