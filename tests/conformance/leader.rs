@@ -111,7 +111,7 @@ async fn plain_watch_survives_the_outage(ctx: CaseContext) -> Result<()> {
 async fn serializable_reads_continue(ctx: CaseContext) -> Result<()> {
     let mut target = three_members(&ctx).await?;
     let client = target.connect()?;
-    let at = client.write("k", "1").await?;
+    let at = client.write("k", "1").await.context("with a quorum")?;
     let local = || RangeRequest {
         serializable: true,
         ..request::get("k")
@@ -126,7 +126,7 @@ async fn serializable_reads_continue(ctx: CaseContext) -> Result<()> {
     // These would take minutes if each waited for a leader.
     let reads = async {
         for _ in 0..50 {
-            let response = client.range(local()).await?;
+            let response = client.range(local()).await.context("without a quorum")?;
             expect::same("value", &response.kvs[0].value[..], &b"1"[..])?;
         }
         Ok(())
