@@ -9,6 +9,7 @@ mod checks;
 mod compatibility;
 mod cut;
 mod dns;
+mod fields;
 mod fixture;
 mod hostile;
 mod http_api;

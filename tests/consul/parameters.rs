@@ -4,21 +4,13 @@ use anyhow::{Result, ensure};
 use http::{HeaderName, Method};
 use meridian_tests::{
     consul::Consul,
+    effects::Effect,
     plain_http::{self, HttpResponse},
     wait::{TIMEOUT, eventually},
     wan::Network,
 };
 
 use crate::fixture::{REGISTER, TwoRegions, single};
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Effect {
-    /// The response succeeds, and differs from the one without the parameter.
-    Applied,
-    /// The response is 400, and names the parameter.
-    Refused,
-    None,
-}
 
 const READS: &[(&str, Effect, &str)] = &[
     ("kv/a/b", Effect::Applied, "raw keys pretty"),
@@ -139,7 +131,7 @@ const WRITES: &[(&str, &str)] = &[
     ("PUT session/create", r#"{FIELD "Name": "lock"}"#),
 ];
 
-async fn send(
+pub(crate) async fn send(
     consul: Consul,
     line: &str,
     header: Option<(&'static str, &str)>,

@@ -4,6 +4,7 @@ mod clients;
 mod commands;
 mod configs;
 mod developers;
+mod effects;
 mod fixture;
 mod isolation;
 mod logins;

@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod compactions;
 pub mod consul;
 pub mod contents;
+pub mod effects;
 pub mod expect;
 pub mod gateway;
 pub mod hostile;

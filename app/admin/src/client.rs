@@ -457,6 +457,6 @@ async fn find_socket(address: &HostPort) -> Option<PathBuf> {
 }
 
 fn first_token(file: &Path) -> Result<String> {
-    let first = read_tokens(file)?.into_iter().next();
+    let first = read_tokens(file)?.current().first().cloned();
     first.with_context(|| format!("{} contains no token", file.display()))
 }

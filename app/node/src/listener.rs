@@ -1,14 +1,12 @@
 //! Builds the admin port from the configuration.
 
-use std::path::Path;
-
 use meridian_admin::{
     server as admin,
     server::{Access, Listener, local::Socket},
 };
 use meridian_conf::{Admin, AdminAddress};
 use meridian_frontend::port::{bind, browsers, tls};
-use meridian_runtime::tls::{Protocol, Reloading, TlsError};
+use meridian_runtime::tls::{Protocol, TlsError};
 
 use crate::NodeSpec;
 
@@ -37,7 +35,11 @@ pub(super) fn admin_access(spec: &NodeSpec) -> Result<Access, TlsError> {
     metrics_browsers.hosts.extend(own_name);
     Ok(Access {
         tls: tls(admin.tls.as_ref(), Protocol::Http1)?,
-        tokens: admin.token_file.as_deref().map(tokens).transpose()?,
+        tokens: admin
+            .token_file
+            .as_deref()
+            .map(admin::read_tokens)
+            .transpose()?,
         operators: admin.operators.clone(),
         allows_developers: admin.allow_developers,
         browsers: browsers(&admin.browsers, admin.tls.as_ref()),
@@ -45,15 +47,10 @@ pub(super) fn admin_access(spec: &NodeSpec) -> Result<Access, TlsError> {
     })
 }
 
-fn tokens(file: &Path) -> Result<Reloading<Vec<String>>, TlsError> {
-    let file = file.to_owned();
-    Reloading::new(vec![file.clone()], move || admin::read_tokens(&file))
-}
-
 /// Checks the admin port's token file.
 pub(super) fn token_problem(admin: &Admin) -> Option<String> {
     Some(format!(
         "admin.token_file: {}",
-        tokens(admin.token_file.as_ref()?).err()?
+        admin::read_tokens(admin.token_file.as_ref()?).err()?
     ))
 }

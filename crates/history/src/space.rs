@@ -237,7 +237,12 @@ pub trait Space: Send + Sync {
         false
     }
 
-    /// Takes any change of access rules out of an edit. Returns whether there was one.
+    /// Whether the `past` item has existed until now. Otherwise it was deleted, and the `present` one has its name.
+    fn is_same_item(&self, _present: &Item, _past: &Item) -> bool {
+        true
+    }
+
+    /// Changes the access rules that an edit sets, so that they give nobody access back. Returns whether they changed.
     fn keep_access(&self, _edit: &mut Edit) -> bool {
         false
     }

@@ -125,7 +125,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     }
     if kept_rules > 0 {
         job.note(format!(
-            "{kept_rules} of these keep their present access rules. Use --include-access to put the earlier rules back."
+            "{kept_rules} of these keep their present access rules, or get stricter ones. Use --include-access to put the earlier rules back."
         ))
         .await?;
     }
@@ -156,7 +156,10 @@ async fn keep_last_rules(
 ) -> Result<Names, Error> {
     let mut returning = BTreeMap::new();
     for edit in edits {
-        if let (None, Some(item)) = (&edit.before, &edit.after) {
+        // An item that exists now may have been deleted and created again.
+        if let Some(item) = &edit.after
+            && (edit.before.as_ref()).is_none_or(|present| !job.space.is_same_item(present, item))
+        {
             returning.insert(edit.name.clone(), (item.attributes.clone(), edit));
         }
     }
@@ -165,9 +168,9 @@ async fn keep_last_rules(
     }
     let mut follow = |_, _, later: Edit| {
         if let Some((_, edit)) = returning.get_mut(&later.name) {
-            edit.before = later.after.or(later.before);
+            let present = std::mem::replace(&mut edit.before, later.after.or(later.before));
             job.space.keep_access(edit);
-            edit.before = None;
+            edit.before = present;
         }
         Ok(())
     };

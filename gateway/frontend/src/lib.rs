@@ -130,6 +130,9 @@ pub trait DeletedRules {
     /// Returns the prefix of the etcd keys that hold them.
     fn prefix(&self) -> &str;
 
+    /// Takes all keys under that prefix at a revision that does not follow the previous one, as after a gap or a restore.
+    fn resume(&mut self, revision: Revision, records: Vec<Record>);
+
     /// Takes the next revision with keys under that prefix.
     fn apply(&mut self, commit: Commit);
 

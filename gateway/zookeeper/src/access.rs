@@ -17,10 +17,10 @@ use crate::{
     journal::Journal,
     node::{Node, node_key},
     settings::PREFIX,
-    store::{CHECKPOINT, JOURNAL, NODES, UNDO, Writes},
+    store::{CHECKPOINT, JOURNAL, NODES, PROTECTED, UNDO, Writes},
 };
 
-/// Whether the tree under `prefix` has a node whose ACL names someone. With `needs_login`, any node counts.
+/// Whether the tree under `prefix` has, or has had, a node whose ACL protects it. With `needs_login`, any node counts.
 pub(crate) fn is_protected(keys: &Arc<SharedKeyspace>, prefix: &str, needs_login: bool) -> bool {
     let range = KeyRange::prefix(prefix.as_bytes());
     let scan = keys.scan(RangeQuery::of(range.span()));
@@ -36,7 +36,7 @@ pub(crate) fn is_protected(keys: &Arc<SharedKeyspace>, prefix: &str, needs_login
         return true;
     }
     let (tree, _) = load(prefix, &records);
-    nodes(&tree).any(|(_, node)| acl::names_someone(&node.acl))
+    tree.was_protected || nodes(&tree).any(|(_, node)| acl::protects(&node.acl))
 }
 
 /// Returns each node with its key.
@@ -76,7 +76,7 @@ pub(crate) fn follow_deleted(
     let (newest, _) = load(&prefix, newest);
     let is_deleted = |(key, node): &(String, Node)| {
         let new = newest.store.load::<Node>(key);
-        node.stat.ephemeral_owner == 0 && new.is_none_or(|new| new.stat.czxid != node.stat.czxid)
+        node.stat.ephemeral_owner == 0 && new.is_none_or(|new| new.origin() != node.origin())
     };
     let (past, _) = load(&prefix, restored);
     let nodes: HashMap<_, _> = nodes(&past).filter(is_deleted).collect();
@@ -96,41 +96,52 @@ impl DeletedRules for DeletedNodes {
         &self.prefix
     }
 
+    fn resume(&mut self, revision: Revision, records: Vec<Record>) {
+        self.tree = PastTree::new(&self.prefix, revision, records);
+        for (path, later) in self.tree.nodes() {
+            if let Some(node) = self.nodes.get_mut(&node_key(&path)) {
+                node.follow_acl(&later.into_node());
+            }
+        }
+    }
+
     fn apply(&mut self, commit: Commit) {
         for (path, later, _) in self.tree.apply_commit(commit) {
             if let Some(node) = self.nodes.get_mut(&node_key(&path))
                 && let Some(later) = later.map(PastNode::into_node)
-                && node.must_take_acl_of(&later)
             {
-                node.acl = later.acl;
+                node.follow_acl(&later);
             }
         }
     }
 
     fn keep_last(&self, restored: &mut Vec<Record>) -> bool {
-        take_acls(&self.prefix, restored, |key| self.nodes.get(key).cloned())
+        take_acls(&self.prefix, restored, |key, _| {
+            Some(self.nodes.get(key)?.acl.clone())
+        })
     }
 }
 
-/// Gives each node of the tree under `prefix` in `restored` the ACL that its path has in `newest`. Returns whether any differed.
+/// Lets each node of the tree under `prefix` in `restored` follow the ACL that its path has in `newest`. Returns whether any differed.
 pub(crate) fn keep_newest(prefix: &str, restored: &mut Vec<Record>, newest: &[Record]) -> bool {
     let (newest, _) = load(prefix, newest);
-    take_acls(prefix, restored, |key| newest.store.load(key))
+    take_acls(prefix, restored, |key, mut node| {
+        node.follow_acl(&newest.store.load(key)?);
+        Some(node.acl)
+    })
 }
 
-/// `later` returns a later state of the node with a key.
+/// `new_acl` receives each restored node with its key.
 fn take_acls(
     prefix: &str,
     restored: &mut Vec<Record>,
-    later: impl Fn(&str) -> Option<Node>,
+    new_acl: impl Fn(&str, Node) -> Option<Bytes>,
 ) -> bool {
     let (mut tree, revision) = load(prefix, restored);
     let mut writes = Writes::default();
     for (key, mut node) in nodes(&tree) {
-        if let Some(new) = later(&key)
-            && node.must_take_acl_of(&new)
-        {
-            node.acl = new.acl;
+        if let Some(acl) = new_acl(&key, node.clone()).filter(|acl| *acl != node.acl) {
+            node.acl = acl;
             node.stat.aversion = node.stat.aversion.wrapping_add(1);
             writes.put(key, node);
         }
@@ -141,6 +152,9 @@ fn take_acls(
     // Store the journal's results as a checkpoint would. A further entry would use up zxids that clients have seen
     // after the restored revision, and a pending entry could set an ACL again.
     writes.put(CHECKPOINT.to_owned(), &tree.position);
+    if tree.was_protected {
+        writes.set(PROTECTED.to_owned(), Some(Bytes::new()));
+    }
     for name in tree.store.names(UNDO) {
         writes.delete([UNDO, &name].concat());
     }
@@ -242,6 +256,39 @@ mod tests {
         requests.iter().zip(2..).map(entry).collect()
     }
 
+    /// Returns the keys after a checkpoint of `requests`.
+    fn checkpointed(requests: &[ClientRequest]) -> Vec<Record> {
+        let (tree, revision) = load(PREFIX, &journal(requests));
+        let writes = tree.checkpoint().unwrap().writes.values.into_iter();
+        let put = |(key, value): (String, Option<Bytes>)| {
+            Some(updated(None, &tree.store.etcd_key(&key), &value?, revision))
+        };
+        writes.filter_map(put).collect()
+    }
+
+    fn delete(path: &str) -> ClientRequest {
+        let path = path.to_owned();
+        ClientRequest::Delete { path, version: -1 }
+    }
+
+    /// Restores the first of `requests` after all have run. Returns the ACL of `/a`.
+    fn restored_acl(requests: &[ClientRequest]) -> Bytes {
+        let all = journal(requests);
+        let mut restored = all[..1].to_vec();
+        let first = (all[0].mod_revision(), &all[..1]);
+        if let Some(mut deleted) = follow_deleted(PREFIX.to_owned(), first, &all) {
+            for record in &all[1..] {
+                deleted.apply(Commit {
+                    revision: record.mod_revision(),
+                    records: vec![record.clone()],
+                });
+            }
+            deleted.keep_last(&mut restored);
+        }
+        keep_newest(PREFIX, &mut restored, &all);
+        acl_of(&restored, "/a")
+    }
+
     #[test]
     fn restored_nodes_get_their_newest_acls_and_keep_their_data_and_zxid() {
         let requests = [
@@ -289,13 +336,7 @@ mod tests {
 
     #[test]
     fn open_tree_is_protected_only_by_a_required_login() {
-        let open = || Acl::world(Acl::ALL);
-        let mut keys = journal(&[create("/a", only("ann"))]);
-        assert!(keep_newest(
-            PREFIX,
-            &mut keys,
-            &journal(&[create("/a", open())])
-        ));
+        let keys = checkpointed(&[create("/a", Acl::world(Acl::ALL))]);
         let replica = load(PREFIX, &keys).0.store.replica;
         assert!(!is_protected(&replica, PREFIX, false));
         assert!(is_protected(&replica, PREFIX, true));
@@ -329,27 +370,63 @@ mod tests {
     }
 
     #[test]
-    fn deleted_node_returns_with_its_last_acl() {
-        let path = "/a".to_owned();
-        let all = journal(&[
-            create(&path, only("thief")),
-            set_acl(&path, only("ann")),
-            ClientRequest::Delete { path, version: -1 },
-        ]);
-        let mut restored = all[..1].to_vec();
-        let follow = |newest| {
-            let revision = all[0].mod_revision();
-            follow_deleted(PREFIX.to_owned(), (revision, &all[..1]), newest)
+    fn earlier_data_returns_only_for_those_who_may_still_read_it() {
+        let open = || Acl::world(Acl::ALL);
+        let own = |user| create("/a", only(user));
+        let give = |user| set_acl("/a", only(user));
+        let replace = || ClientRequest::SetData {
+            path: "/a".to_owned(),
+            data: Some("new".into()),
+            version: -1,
         };
-        assert!(follow(&all[..2]).is_none());
-        let mut deleted = follow(&all).unwrap();
-        for record in &all[1..] {
-            deleted.apply(Commit {
-                revision: record.mod_revision(),
-                records: vec![record.clone()],
-            });
+        let gone = || delete("/a");
+        let nobody = || Acl::world(0);
+        let histories = [
+            (vec![own("thief"), give("ann"), gone()], only("ann")),
+            (vec![own("ann"), gone(), own("bob")], nobody()),
+            (vec![own("ann"), gone(), own("thief"), gone()], nobody()),
+            (vec![create("/a", open()), gone(), own("bob")], only("bob")),
+            (
+                vec![own("thief"), give("ann"), gone(), create("/a", open())],
+                only("ann"),
+            ),
+            (
+                vec![own("ann"), gone(), own("ann"), give("bob")],
+                only("bob"),
+            ),
+            (vec![own("ann"), replace(), give("bob")], only("bob")),
+            (vec![own("ann"), set_acl("/a", open())], open()),
+            (
+                vec![own("ann"), replace(), set_acl("/a", open())],
+                only("ann"),
+            ),
+        ];
+        for (index, (requests, expected)) in histories.into_iter().enumerate() {
+            assert_eq!(restored_acl(&requests), expected.to_bytes(), "{index}");
         }
+    }
+
+    #[test]
+    fn deleted_node_takes_its_acl_from_a_later_history() {
+        let mut restored = journal(&[create("/a", only("thief"))]);
+        let revision = restored[0].mod_revision();
+        let mut deleted = follow_deleted(PREFIX.to_owned(), (revision, &restored), &[]).unwrap();
+        let later = checkpointed(&[create("/a", only("thief")), set_acl("/a", only("ann"))]);
+        deleted.resume(Revision::new(1 << 30), later);
         assert!(deleted.keep_last(&mut restored));
         assert_eq!(acl_of(&restored, "/a"), only("ann").to_bytes());
+    }
+
+    #[test]
+    fn tree_stays_protected_after_its_last_protected_node() {
+        for acl in [only("ann"), Acl::world(Acl::CREATE)] {
+            for end in [delete("/a"), set_acl("/a", Acl::world(Acl::ALL))] {
+                let requests = [create("/a", acl.clone()), end];
+                for keys in [journal(&requests), checkpointed(&requests)] {
+                    let replica = load(PREFIX, &keys).0.store.replica;
+                    assert!(is_protected(&replica, PREFIX, false));
+                }
+            }
+        }
     }
 }

@@ -38,9 +38,50 @@ pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> R
     if allowed { Ok(()) } else { Err(Error::NoAuth) }
 }
 
-/// Whether the encoded `acl` tells some clients from others.
-pub(crate) fn names_someone(acl: &Bytes) -> bool {
-    *acl != *OPEN && (entries(acl).iter()).any(|entry| entry.identity.scheme != "world")
+/// Whether the encoded `acl` lets every client read the node.
+pub(crate) fn is_public(acl: &Bytes) -> bool {
+    check(acl, Acl::READ, &[]).is_ok()
+}
+
+/// Whether the encoded `acl` hides the node's data, or tells some clients from others.
+pub(crate) fn protects(acl: &Bytes) -> bool {
+    let names_someone = || (entries(acl).iter()).any(|entry| entry.identity.scheme != "world");
+    *acl != *OPEN && (!is_public(acl) || names_someone())
+}
+
+/// Returns an encoded ACL that grants only what both `first` and `second` grant.
+pub(crate) fn intersect(first: &Bytes, second: &Bytes) -> Bytes {
+    let others = entries(second);
+    let mut common = Vec::<Acl>::new();
+    for own in entries(first) {
+        for other in &others {
+            let identity = if includes(&other.identity, &own.identity) {
+                &own.identity
+            } else if includes(&own.identity, &other.identity) {
+                &other.identity
+            } else {
+                continue;
+            };
+            let permissions = own.permissions & other.permissions;
+            match common.iter_mut().find(|entry| entry.identity == *identity) {
+                Some(entry) => entry.permissions |= permissions,
+                None if permissions == 0 => {}
+                None => common.push(Acl {
+                    permissions,
+                    identity: identity.clone(),
+                }),
+            }
+        }
+    }
+    // The result can exceed the limits of an ACL. Omitting entries only grants less.
+    let mut lengths = (1..=common.len()).rev();
+    let fitting = lengths.find_map(|length| resolve(&common[..length], &[]).ok());
+    fitting.unwrap_or_else(|| Acl::world(0).to_bytes())
+}
+
+/// Whether every client that matches `part` also matches `whole`.
+fn includes(whole: &Identity, part: &Identity) -> bool {
+    matches(whole, std::slice::from_ref(part))
 }
 
 fn entries(acl: &Bytes) -> Vec<Acl> {
@@ -186,4 +227,51 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
         text.push(character);
     }
     Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intersection_grants_exactly_what_both_acls_grant() {
+        let grantees = [
+            ("world", "anyone"),
+            (SASL, "ann"),
+            (SASL, "bob"),
+            ("ip", "10.0.0.0/8"),
+            ("ip", "10.1.0.0/16"),
+            ("ip", "10.1.0.1"),
+        ];
+        let clients = [
+            (SASL, "ann"),
+            (SASL, "bob"),
+            (SASL, "eve"),
+            ("ip", "10.1.0.1"),
+            ("ip", "10.1.0.2"),
+            ("ip", "10.2.0.1"),
+        ];
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut any_acl = || {
+            let count = random.usize(1..4);
+            let entry = |_| {
+                let (scheme, id) = grantees[random.usize(..grantees.len())];
+                Acl {
+                    permissions: random.i32(0..=Acl::ALL),
+                    identity: Identity::new(scheme, id),
+                }
+            };
+            resolve(&(0..count).map(entry).collect::<Vec<_>>(), &[]).unwrap()
+        };
+        for _ in 0..500 {
+            let (first, second) = (any_acl(), any_acl());
+            let both = intersect(&first, &second);
+            for (scheme, id) in clients {
+                for permission in (0..5).map(|bit| 1 << bit) {
+                    let grants = |acl| check(acl, permission, &[Identity::new(scheme, id)]).is_ok();
+                    assert_eq!(grants(&both), grants(&first) && grants(&second));
+                }
+            }
+        }
+    }
 }

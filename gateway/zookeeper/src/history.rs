@@ -92,11 +92,11 @@ impl PastNode {
         self.node.acl.clone()
     }
 
-    /// Returns this earlier node with the ACL of the `present` one, or `None` if it may keep its own.
-    pub(crate) fn with_acl_of(mut self, present: Self) -> Option<Self> {
-        let must_change = self.node.must_take_acl_of(&present.node);
-        self.node.acl = present.node.acl;
-        must_change.then_some(self)
+    /// See [`Node::follow_acl`]. Returns whether the ACL has changed.
+    pub(crate) fn follow_acl(&mut self, later: &Self) -> bool {
+        let former = self.acl();
+        self.node.follow_acl(&later.node);
+        self.node.acl != former
     }
 
     /// Describes the ACL, without password hashes. Empty if anyone may do anything.

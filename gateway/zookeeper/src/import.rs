@@ -95,10 +95,7 @@ pub(crate) fn digest_command() -> Command {
             Box::pin(async move {
                 let file = Digest::from_arg_matches(&arguments)?.file;
                 let digest = digest_identity(&read_login(&file)?).id;
-                (output.report)(
-                    &format!("super_digest = {digest:?}"),
-                    json!({ "super_digest": digest }),
-                );
+                (output.report)(&digest, json!({ "super_digest": digest }));
                 Ok(())
             })
         },

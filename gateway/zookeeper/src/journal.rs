@@ -18,8 +18,8 @@ use crate::{
     jute::{decode, records},
     proto::{Error, Reply},
     store::{
-        CHECKPOINT, DATA, FAILOVER, GATEWAYS, JOURNAL, SESSIONS, Store, UNDO, Writes, ZXID_GAPS,
-        id_key, is_value_key, parse_id, value_of,
+        CHECKPOINT, DATA, FAILOVER, GATEWAYS, JOURNAL, PROTECTED, SESSIONS, Store, UNDO, Writes,
+        ZXID_GAPS, id_key, is_value_key, parse_id, value_of,
     },
     tree::{AMPLIFICATION_MAX, EXCESS_BYTES_MAX, Event, Transaction},
 };
@@ -127,6 +127,8 @@ pub(crate) struct Journal {
     pub(crate) restored_epoch: i64,
     /// The sessions whose records have changed since the reaper last took this set. `None` means all.
     pub(crate) changed_sessions: Mutex<Option<HashSet<i64>>>,
+    /// Whether a node has had an ACL that protects it. The next checkpoint stores that in [`PROTECTED`].
+    pub(crate) was_protected: bool,
     steps: VecDeque<Step>,
     /// The built-in nodes, which are stored with the first entry. An unused tree has no keys.
     initial: Writes,
@@ -178,6 +180,7 @@ impl Journal {
             backlog_bytes: 0,
             restored_epoch: 0,
             changed_sessions: Mutex::new(None),
+            was_protected: store.stored(PROTECTED).is_some(),
             steps: VecDeque::new(),
             initial,
             store,
@@ -278,6 +281,7 @@ impl Journal {
                 txn.roll_back();
                 reply = Err(Error::Throttled);
             }
+            self.was_protected = self.was_protected || txn.has_used_protected_node();
             let Transaction { zxid, events, .. } = txn;
             writes = txn.writes;
             for unused in &command.values()[txn.values_used..] {
@@ -387,6 +391,9 @@ impl Journal {
         writes
             .values
             .retain(|key, value| value.is_some() || self.store.stored(key).is_some());
+        if self.was_protected && self.store.stored(PROTECTED).is_none() {
+            writes.set(PROTECTED.to_owned(), Some(Bytes::new()));
+        }
         // The second guard fails if a failover has lost any of the entries.
         let entry = String::from_utf8_lossy(&last.position.entry).into_owned();
         let guards = [

@@ -100,14 +100,29 @@ impl Node {
         (self.value.0.clone()).unwrap_or_else(|| [DATA, or_root(path)].concat())
     }
 
-    /// Whether this earlier state must get the ACL that its path has at `present`, when it is put back.
-    ///
-    /// A client that has created a deleted node again as an open one has not decided to publish the earlier data.
-    pub(crate) fn must_take_acl_of(&self, present: &Self) -> bool {
-        // The built-in nodes of a tree that was deleted and begun again have the same zxid, and an earlier version.
-        let is_same_node =
-            self.stat.czxid == present.stat.czxid && self.stat.aversion <= present.stat.aversion;
-        self.acl != present.acl && (is_same_node || acl::names_someone(&present.acl))
+    /// Tells this node from earlier and later nodes with the same path.
+    pub(crate) fn origin(&self) -> (i64, i64) {
+        (self.stat.czxid, self.stat.ctime)
+    }
+
+    /// Prepares this earlier state for being put back, given a `later` state of its path. Call it for each of them, in
+    /// their order. The resulting ACL gives nobody access back, and shows the earlier data to nobody who had no right to it.
+    pub(crate) fn follow_acl(&mut self, later: &Self) {
+        if self.acl == later.acl {
+            // A node that was created again with the same ACL has the same administrators, so its later changes count.
+            (self.stat.czxid, self.stat.ctime) = later.origin();
+            return;
+        }
+        // The built-in nodes of a tree that was deleted and begun again have the same origin, but no ACL was ever set.
+        let is_same_node = self.origin() == later.origin() && later.stat.aversion != 0;
+        let publishes_other_data = self.stat.mzxid != later.stat.mzxid
+            && acl::is_public(&later.acl)
+            && !acl::is_public(&self.acl);
+        self.acl = if is_same_node && !publishes_other_data {
+            later.acl.clone()
+        } else {
+            acl::intersect(&self.acl, &later.acl)
+        };
     }
 
     /// Returns whether this is a container or TTL node that is due for deletion.

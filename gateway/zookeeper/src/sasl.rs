@@ -52,12 +52,9 @@ type LoginStep = (Option<Bytes>, Option<String>);
 impl Sasl {
     /// Loads the files.
     pub(crate) fn new(config: SaslSettings) -> Result<Self, TlsError> {
-        let users_format = "write one USER:PASSWORD on each line";
-        let keytab_format =
-            "use a keytab with a key of type aes256-cts-hmac-sha1-96 or aes128-cts-hmac-sha1-96";
         Ok(Self {
-            users: load(config.users_file.as_deref(), parse_users, users_format)?,
-            keytab: load(config.keytab.as_deref(), Keytab::parse, keytab_format)?,
+            users: config.users_file.as_deref().map(load_users).transpose()?,
+            keytab: config.keytab.as_deref().map(load_keytab).transpose()?,
             replays: Mutex::default(),
             warned: Mutex::default(),
             config,
@@ -132,26 +129,20 @@ impl Sasl {
     }
 }
 
-fn load<T: Send + Sync + 'static>(
-    file: Option<&Path>,
-    parse: fn(Bytes) -> Option<T>,
-    format: &'static str,
-) -> Result<Option<Reloading<T>>, TlsError> {
-    let reloading = file.map(Path::to_owned).map(|file| {
-        Reloading::new(vec![file.clone()], move || {
-            let bytes = std::fs::read(&file)
-                .map_err(|error| TlsError::new(&file, error, "check its permissions"))?;
-            parse(bytes.into()).ok_or_else(|| TlsError::new(&file, "has unusable contents", format))
-        })
-    });
-    reloading.transpose()
+fn load_users(file: &Path) -> Result<Reloading<HashMap<String, String>>, TlsError> {
+    Reloading::list(file, parse_login, "write one USER:PASSWORD on each line")
 }
 
-fn parse_users(file: Bytes) -> Option<HashMap<String, String>> {
-    let text = meridian_runtime::text::decode(&file).ok()?;
-    meridian_runtime::text::entries(&text)
-        .map(parse_login)
-        .collect()
+fn load_keytab(file: &Path) -> Result<Reloading<Keytab>, TlsError> {
+    const FORMAT: &str =
+        "use a keytab with a key of type aes256-cts-hmac-sha1-96 or aes128-cts-hmac-sha1-96";
+    let file = file.to_owned();
+    Reloading::new(vec![file.clone()], move || {
+        let bytes = std::fs::read(&file)
+            .map_err(|error| TlsError::new(&file, error, "check its permissions"))?;
+        Keytab::parse(bytes.into())
+            .ok_or_else(|| TlsError::new(&file, "has unusable contents", FORMAT))
+    })
 }
 
 /// Splits a line of the form `USER:PASSWORD`. Spaces around either part are not part of it.
@@ -238,10 +229,10 @@ fn verify_digest(users: &HashMap<String, String>, nonce: &str, token: &[u8]) -> 
     Some((Some(proof.into()), Some(user.clone())))
 }
 
-/// Reads a users file and a DIGEST-MD5 response, for `fuzz/`.
+/// Reads a line of a users file and a DIGEST-MD5 response, for `fuzz/`.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
-    let _ = parse_users(Bytes::copy_from_slice(input));
+    let _ = parse_login(&String::from_utf8_lossy(input));
     let users = HashMap::from([("alice".to_owned(), new_nonce())]);
     assert!(
         verify_digest(&users, "nonce", input).is_none(),
@@ -306,6 +297,7 @@ mod tests {
     fn comments_and_stray_spaces_are_no_part_of_a_login() {
         let file = "# USER:PASSWORD\r\n#bob:former\r\n ann : two words:#1 \r\n";
         let expected = [("ann".to_owned(), "two words:#1".to_owned())];
-        assert_eq!(parse_users(file.into()), Some(expected.into()));
+        let logins = meridian_runtime::text::entries(file).map(parse_login);
+        assert_eq!(logins.collect::<Option<Vec<_>>>().unwrap(), expected);
     }
 }

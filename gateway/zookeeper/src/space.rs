@@ -124,16 +124,19 @@ impl Space for Znodes {
         true
     }
 
+    fn is_same_item(&self, present: &Item, past: &Item) -> bool {
+        let origin = |item| past_node(item).map(|node| node.into_node().origin());
+        origin(present) == origin(past)
+    }
+
     fn keep_access(&self, edit: &mut Edit) -> bool {
         let nodes = [&edit.before, &edit.after].map(|item| item.as_ref().and_then(past_node));
-        let [Some(present), Some(past)] = nodes else {
+        let [Some(present), Some(mut past)] = nodes else {
             return false;
         };
-        let Some(kept) = past.with_acl_of(present) else {
-            return false;
-        };
-        edit.after = Some(node_item(&kept));
-        true
+        let differs = past.follow_acl(&present);
+        edit.after = Some(node_item(&past));
+        differs
     }
 
     fn refusal(&self, edit: &Edit) -> Option<&'static str> {

@@ -27,6 +27,9 @@ pub(crate) const ZXID_GAPS: &str = "gaps/";
 /// The epoch of the last failover whose grace period has ended.
 pub(crate) const FAILOVER: &str = "failover";
 pub(crate) const GATEWAYS: &str = "gateways/";
+/// Exists once a node has had an ACL that protects it, because etcd's history and snapshots keep the data of deleted nodes.
+/// It is among the heartbeats, because no release takes a write there for a change of the tree.
+pub(crate) const PROTECTED: &str = "gateways/protected";
 pub(crate) const JOURNAL: &str = "log/";
 pub(crate) const CHECKPOINT: &str = "checkpoint";
 

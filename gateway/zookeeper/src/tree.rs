@@ -169,6 +169,11 @@ impl<'a> Transaction<'a> {
         Ok(reply)
     }
 
+    /// Returns whether the command has used a node whose ACL protects it. Every deletion and change of an ACL uses its node.
+    pub(crate) fn has_used_protected_node(&self) -> bool {
+        self.acls.iter().any(|(acl, _)| acl::protects(acl))
+    }
+
     /// Returns whether the end of a session must leave its other ephemeral nodes to another command.
     pub(crate) fn is_full(&self) -> bool {
         self.writes.bytes + self.acl_bytes > 16 << 20

@@ -17,6 +17,9 @@ use crate::{
 /// Each takes about twice `OBJECT_BYTES` of memory.
 pub(crate) const OBJECTS_IN_FLIGHT: usize = 4;
 
+/// How many damaged objects a restore tries to avoid.
+pub(crate) const ATTEMPTS: usize = 8;
+
 impl Store {
     pub(crate) async fn body(&self, link: &Link) -> Result<Body> {
         let (header, body) = self.get::<Header>(&link.name()).await?;

@@ -8,9 +8,8 @@ use std::{
     time::Duration,
 };
 
-use futures_util::TryStreamExt;
 use meridian_home::cluster::Users;
-use meridian_keyspace::{Commit, KeyRange, LeaseId, Record, Revision, prefix_end};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
 use meridian_standby::{bootstrap::Image, reserved::GUARD};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -19,7 +18,7 @@ use crate::{
     catalog::{Archive, Catalog, Window, windows},
     clock::{TOLERANCE_MS, wall_ms},
     format::{BUMP, Header, Snapshot, data_name, log_name},
-    replay::find,
+    replay::{ATTEMPTS, find},
     session::{FLUSH_INTERVAL, HEARTBEAT},
     status::{describe, format_time},
     store::{ArchiveError, Result},
@@ -38,8 +37,8 @@ const BUMP_PER_MS: i64 = 100;
 /// A restore warns of users that may be older than this.
 const USERS_AGE_MAX_MS: u64 = 3_000;
 
-/// How many damaged objects a restore tries to avoid.
-const ATTEMPTS: usize = 8;
+/// The listing describes this many branches, and only names the older ones.
+const BRANCHES_DESCRIBED: usize = 8;
 
 /// What to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,71 +141,6 @@ impl Archive {
             }
             attempts += 1;
         }
-    }
-
-    /// Returns the newest revision that the archive can restore, and its keys under `prefixes`.
-    ///
-    /// If objects are damaged, that may be an earlier revision than the archive's end.
-    pub async fn newest_keys(&self, prefixes: &[String]) -> Result<(i64, Vec<Record>)> {
-        // One range, because the log is read once for each.
-        let start = prefixes.iter().min().map_or(&[][..], String::as_bytes);
-        let ends = prefixes
-            .iter()
-            .filter_map(|prefix| prefix_end(prefix.as_bytes()));
-        let range = KeyRange::from_wire(start, &ends.max().unwrap_or_default());
-        let mut damage = BTreeMap::new();
-        loop {
-            let runs = self.catalog(damage.clone()).await?.runs(u64::MAX);
-            let revision = windows(&runs).last().map_or(0, |window| window.last);
-            let Some(start) = find(&runs, revision) else {
-                return Ok((0, Vec::new()));
-            };
-            let mut records = Vec::new();
-            let mut keep = |record: Record| {
-                let has = |prefix: &String| record.key().starts_with(prefix.as_bytes());
-                if prefixes.iter().any(has) {
-                    records.push(record);
-                }
-                Ok::<_, ArchiveError>(())
-            };
-            let replay = self
-                .store
-                .replay(start, (&range, revision), &mut keep, &|| {});
-            match replay.await {
-                Err(ArchiveError::Damaged(name, problem)) if damage.len() < ATTEMPTS => {
-                    if damage.insert(name.clone(), problem).is_some() {
-                        return Err(ArchiveError::Damaged(name, problem));
-                    }
-                }
-                result => return result.map(|_ttls| (revision, records)),
-            }
-        }
-    }
-
-    /// Passes the keys in `range` of each revision after `revision` to `visit`, up to the end of `branch` or the next gap.
-    pub async fn commits_after(
-        &self,
-        revision: i64,
-        branch: Option<u64>,
-        range: &KeyRange,
-        mut visit: impl FnMut(Commit),
-    ) -> Result {
-        let catalog = self.catalog(BTreeMap::new()).await?;
-        let runs = catalog.runs(branch.unwrap_or(u64::MAX));
-        let Some((run, _)) = find(&runs, revision) else {
-            return Ok(());
-        };
-        let mut log = self.store.log(run, revision, run.end().1);
-        while let Some((_, mut body)) = log.try_next().await? {
-            body.records.retain(|record| range.contains(record.key()));
-            for records in (body.records).chunk_by(|a, b| a.mod_revision() == b.mod_revision()) {
-                visit(Commit {
-                    revision: records[0].mod_revision(),
-                    records: records.to_vec(),
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Returns what time it was `age` ago. This machine's clock may be wrong, so it waits for the archive's next object.
@@ -357,8 +291,13 @@ impl Archive {
                 .iter()
                 .map(|problem| format!("{problem}; "))
                 .collect();
+            let advice = if unreadable_end > 1 && self.store.has_key {
+                "if the key is from before a theft, use the newest key; "
+            } else {
+                ""
+            };
             return Err(ArchiveError::Invalid(format!(
-                "cannot restore {what} from {url}: {damage}{}",
+                "cannot restore {what} from {url}: {damage}{advice}{}",
                 plan.contents
             )));
         };
@@ -478,19 +417,19 @@ fn contents(catalog: &Catalog, until: u64) -> String {
             "\nbut not the log before the snapshot of revision {revision}, which has failed its test"
         );
     }
-    for branch in catalog
-        .branches()
-        .into_iter()
-        .filter(|branch| *branch < until)
-        .rev()
-        .take(8)
-    {
-        if let Some(window) = windows(&catalog.runs(branch)).pop() {
-            text += &format!(
-                "\nbefore a restore or failover (--branch {branch}): {}",
-                describe(&[window])
-            );
+    let mut shown = windows(&catalog.runs(until));
+    for (index, branch) in catalog.branches().range(..until).rev().enumerate() {
+        text += &format!("\nbefore a restore or failover (--branch {branch})");
+        if index >= BRANCHES_DESCRIBED {
+            continue;
         }
+        let mut own = windows(&catalog.runs(*branch));
+        let newest = own.pop();
+        // A restore cuts all runs after its revision, and not only the newest.
+        own.retain(|window| !shown.contains(window));
+        own.extend(newest);
+        text += &format!(": {}", describe(&own));
+        shown.extend(own);
     }
     text
 }

@@ -305,6 +305,35 @@ fn lost_revisions_are_only_in_their_branch() {
 }
 
 #[test]
+fn what_follows_a_branch_leads_through_later_branches_to_the_end() {
+    simulate(1, async |world| {
+        world.start("a");
+        world.check().await;
+        let start = world.etcd.revision();
+        for _ in 0..2 {
+            world.etcd.lose(world.work(4)).await;
+            world.work(2).await;
+            world.check().await;
+        }
+        let branches = world.archive.catalog([].into()).await.unwrap().branches();
+        assert_eq!(branches.len(), 2);
+        let (mut last, mut resumed, mut commits) = (start, 0, 0);
+        let visit = |step| match step {
+            crate::LaterStep::Commit(commit) => {
+                assert_eq!(commit.revision.get(), last + 1);
+                (last, commits) = (last + 1, commits + 1);
+            }
+            crate::LaterStep::Keys(revision, _) => (last, resumed) = (revision.get(), resumed + 1),
+        };
+        let all = meridian_keyspace::KeyRange::all();
+        let visited = (world.archive).visit_after(start, branches.first().copied(), &all, visit);
+        visited.await.unwrap();
+        assert_eq!((last, resumed), (world.etcd.revision(), 2));
+        assert!(commits > last - start, "the lost revisions are missing");
+    });
+}
+
+#[test]
 fn an_unreadable_merged_object_shows_that_the_archive_goes_on() {
     simulate(1, async |world| {
         world.start("a");

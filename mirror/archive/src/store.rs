@@ -405,7 +405,10 @@ impl Store {
     /// Whether the current key is text with a space or a line break in it.
     pub(crate) fn is_key_wrapped(&self) -> bool {
         let file = (self.key_file)();
-        str::from_utf8(split_keys(&file)[0]).is_ok_and(|key| key.contains(char::is_whitespace))
+        let key = split_keys(&file)[0];
+        let has_only_former_keys = key.starts_with(FORMER_KEY.trim_ascii_start());
+        !has_only_former_keys
+            && str::from_utf8(key).is_ok_and(|key| key.contains(char::is_whitespace))
     }
 
     fn unseal(&self, name: &str, object: &[u8], index: u8, part: &[u8]) -> Option<Vec<u8>> {

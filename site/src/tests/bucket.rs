@@ -49,7 +49,7 @@ pub(super) struct Server {
     /// Whether an object accepts any number of writes per second, as in S3.
     pub(super) is_unthrottled: bool,
     /// Whether every write conflicts, as in an immutable container of Azure.
-    is_locked: bool,
+    pub(super) is_locked: bool,
     last_writes: BTreeMap<String, Instant>,
     reads: u32,
     writes: u32,

@@ -53,6 +53,8 @@ pub(super) enum Fault {
     LoseAndDelay(u8, u64),
     Etcd(EtcdFault),
     Arbiter(EtcdFault),
+    /// Every write to the arbiter's bucket conflicts. An arbiter that is no bucket has the given fault.
+    LockBucket(EtcdFault),
     RollBackDisk(Rollback),
     SwitchOver(usize),
     FailOver,
@@ -122,7 +124,8 @@ impl Fault {
             12 => Self::PartitionOneWay(region),
             13 => Self::LoseAndDelay(random.u8(..30), random.u64(..400)),
             14..17 => Self::Etcd(etcd),
-            17 | 18 => Self::Arbiter(etcd),
+            17 => Self::Arbiter(etcd),
+            18 => Self::LockBucket(etcd),
             19 => Self::RollBackDisk(Rollback {
                 restarts_hubs: random.bool(),
                 reuse: [None, Some(Reuse::LeaseExpiry), Some(Reuse::Delete)][random.usize(..3)],
@@ -141,7 +144,7 @@ impl Fault {
             Self::CrashHub | Self::RestartHub | Self::FreezeHub | Self::CutHubFromEtcd => {
                 setup.hubs > 1 || tolerates_site
             }
-            Self::BlockUdp => true,
+            Self::BlockUdp | Self::LockBucket(_) => true,
             Self::BlockPort => setup.hubs > 1 || !is_home,
             Self::CrashSite | Self::Isolate | Self::Etcd(EtcdFault::Down | EtcdFault::Stalled) => {
                 tolerates_site
@@ -213,6 +216,12 @@ impl Fault {
             }
             Self::Etcd(fault) => fault.inject(etcd),
             Self::Arbiter(fault) => fault.inject(&world.arbiter),
+            Self::LockBucket(fault) if !world.setup.has_bucket => fault.inject(&world.arbiter),
+            Self::LockBucket(_) => {
+                let bucket = world.bucket.clone();
+                bucket.lock().is_locked = true;
+                Heal::by(move || bucket.lock().is_locked = false)
+            }
             Self::RollBackDisk(rollback) => return log_outcome(rollback.inject(world, site).await),
             Self::SwitchOver(to) => return log_outcome(world.switch_over(site, to).await),
             Self::FailOver => return log_outcome(world.fail_over(site).await),

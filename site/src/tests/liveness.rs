@@ -354,7 +354,7 @@ fn spares(lasting: &Lasting, setup: Setup, needed: &[usize], weakened: &mut Vec<
         Fault::Partition(other) | Fault::PartitionOneWay(other) => {
             !is_needed || !needed.contains(&other)
         }
-        Fault::Arbiter(_) => !needed.contains(&ARBITER),
+        Fault::Arbiter(_) | Fault::LockBucket(_) => !needed.contains(&ARBITER),
         _ => false,
     }
 }
@@ -364,7 +364,7 @@ fn affects(lasting: &Lasting, site: usize) -> bool {
         Fault::Partition(other) | Fault::PartitionOneWay(other) => {
             [lasting.site, other].contains(&site)
         }
-        Fault::Arbiter(_) => false,
+        Fault::Arbiter(_) | Fault::LockBucket(_) => false,
         _ => lasting.site == site,
     }
 }

@@ -4,7 +4,10 @@ use std::fs;
 
 use anyhow::{Context, Result};
 use http::Method;
-use meridian_gateway_zookeeper::proto::{Acl, ClientRequest, Identity};
+use meridian_gateway_zookeeper::{
+    digest_identity,
+    proto::{Acl, ClientRequest, Identity, NewNode},
+};
 use meridian_tests::{
     cluster::Cluster, expect::same, gateway::GatewayPlan, release::Release, wait::poll,
 };
@@ -114,6 +117,56 @@ async fn deleted_node_returns_with_its_last_acl() -> Result<()> {
             watch: false,
         };
         same(flag, ann.call(read).await?.header.error, error)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_gives_earlier_data_neither_to_a_revoked_user_nor_to_the_next_owner() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
+    let only = |login: &str| {
+        vec![Acl {
+            permissions: Acl::ALL,
+            identity: digest_identity(login.as_bytes()),
+        }]
+    };
+    let mut ann = all.zookeeper("ann:secret").await?;
+    let mut bob = all.zookeeper("bob:secret").await?;
+    for (path, next_acl) in [("/a", Acl::world(Acl::ALL)), ("/b", only("bob:secret"))] {
+        let new = |data: &'static str, acl| ClientRequest::Create {
+            node: NewNode {
+                path: path.to_owned(),
+                data: Some(data.into()),
+                acl,
+                flags: 0,
+            },
+        };
+        let created = ann.call(new("old", only("ann:secret"))).await?;
+        same("the error", created.header.error, 0)?;
+        let good = home.connect(0)?.revision().await?;
+        let (path, version) = (path.to_owned(), -1);
+        let revoke = ClientRequest::SetAcl {
+            path: path.clone(),
+            acl: only("eve:secret"),
+            version,
+        };
+        let delete = ClientRequest::Delete {
+            path: path.clone(),
+            version,
+        };
+        for request in [revoke, delete, new("new", next_acl)] {
+            same("the error", ann.call(request).await?.header.error, 0)?;
+        }
+        let undo = format!("undo --zookeeper {path} --to-revision {good} --yes");
+        run(all.gateway.admin, &undo, 0, "Changed 1")?;
+        for client in [&mut ann, &mut bob] {
+            let read = ClientRequest::GetData {
+                path: path.clone(),
+                watch: false,
+            };
+            same(&path, client.call(read).await?.header.error, NO_AUTH)?;
+        }
     }
     Ok(())
 }

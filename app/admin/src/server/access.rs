@@ -96,23 +96,23 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Reads a file with one token per line. An empty file has no tokens.
+/// Reads a file with one token per line, and again when it changes. An empty file has no tokens.
 ///
 /// # Errors
 /// If the file cannot be read, or a token is short enough to be guessed.
-pub fn read_tokens(path: &Path) -> Result<Vec<String>, TlsError> {
-    const REMEDY: &str = "use a file with one token per line, as `openssl rand -hex 32` prints";
-    let text =
-        meridian_runtime::text::read(path).map_err(|error| TlsError::new(path, error, REMEDY))?;
-    let parse = |line: &str| {
-        if line.len() < TOKEN_LENGTH_MIN || !line.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let problem =
-                format!("a token needs at least {TOKEN_LENGTH_MIN} ASCII characters and no spaces");
-            return Err(TlsError::new(path, problem, REMEDY));
-        }
-        Ok(line.to_owned())
-    };
-    meridian_runtime::text::entries(&text).map(parse).collect()
+pub fn read_tokens(path: &Path) -> Result<Reloading<Vec<String>>, TlsError> {
+    const FORMAT: &str = "write one token per line, with at least 16 ASCII characters and no spaces, as `openssl rand -hex 32` prints";
+    Reloading::list(path, parse_token, FORMAT)
+}
+
+/// A comment may follow the token, which has no spaces.
+fn parse_token(line: &str) -> Option<String> {
+    let mut words = line.split_whitespace();
+    let token = words.next()?;
+    let is_valid = token.len() >= TOKEN_LENGTH_MIN
+        && token.bytes().all(|byte| byte.is_ascii_graphic())
+        && words.next().is_none_or(|word| word.starts_with('#'));
+    is_valid.then(|| token.to_owned())
 }
 
 #[cfg(test)]
@@ -123,8 +123,12 @@ mod tests {
     fn comment_is_no_token() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("tokens");
-        let text = "####################\n# token-of-a-former-operator\ntoken-of-an-operator\n";
+        let text =
+            "####################\n# token-of-a-former-operator\ntoken-of-an-operator # Ann\n";
         std::fs::write(&file, text).unwrap();
-        assert_eq!(read_tokens(&file).unwrap(), ["token-of-an-operator"]);
+        assert_eq!(
+            *read_tokens(&file).unwrap().current(),
+            ["token-of-an-operator"]
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use meridian_archive::{AUTH_BUMP, Archive, ArchiveError, Plan};
+use meridian_archive::{AUTH_BUMP, Archive, ArchiveError, LaterStep, Plan};
 use meridian_home::cluster::{Cluster, Users};
 use meridian_keyspace::{KeyRange, Record, Revision};
 use meridian_node::PROTOCOLS;
@@ -67,8 +67,11 @@ async fn keep_deleted(
         let restored = (Revision::new(plan.revision), &image.records[..]);
         for mut rules in protocol.deleted_rules(restored, newest) {
             let range = KeyRange::prefix(rules.prefix().as_bytes());
-            let apply = |commit| rules.apply(commit);
-            match (archive.commits_after(plan.revision, branch, &range, apply)).await {
+            let apply = |step| match step {
+                LaterStep::Commit(commit) => rules.apply(commit),
+                LaterStep::Keys(revision, records) => rules.resume(revision, records),
+            };
+            match (archive.visit_after(plan.revision, branch, &range, apply)).await {
                 Err(error @ ArchiveError::Damaged(..)) => plan.warnings.push(format!(
                     "{error}, so data that was deleted after it may return with an earlier ACL"
                 )),

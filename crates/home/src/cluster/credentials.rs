@@ -159,10 +159,14 @@ impl Credentials {
             }
         }
         // Not etcd's own error, which a client would blame on its own password.
-        let text = format!(
+        let mut text = format!(
             "meridian: etcd rejects the password of the node's user {:?}",
             self.user
         );
+        let password = self.password();
+        if password.trim() != *password {
+            text += ". The password starts or ends with a space; remove that from its file, unless it is meant";
+        }
         Err(CallError::new(
             Code::PermissionDenied,
             text,
@@ -319,6 +323,16 @@ mod tests {
         tokio::time::advance(RETRY_DELAY_MAX).await;
         assert!(log_in(&credentials, "wrong", &rejections).await);
         assert!(!credentials.is_rejected());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rejection_names_a_stray_space() {
+        for (password, is_named) in [("secret ", true), (" secret", true), ("a secret", false)] {
+            let credentials = Credentials::new("node", password);
+            let login = credentials.log_in(|_| ready(Err(EtcdError::AUTH_FAILED.into())));
+            let error = login.await.unwrap_err().to_string();
+            assert_eq!(error.contains("space"), is_named, "{error}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,10 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant, SystemTime},
 };
 
@@ -15,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use x509_parser::time::ASN1Time;
 
 use super::pem::{self, SYSTEM_AUTHORITIES, TlsError};
+use crate::text::entries;
 
 crate::declare_metrics! {
     /// Unix time of the earliest expiry among the certificates that are loaded from a file. Hubs add `NAME/client.crt` for clients that are due.
@@ -43,12 +47,12 @@ struct State<T> {
     expiries: Expiries,
     /// The stamps at the last attempt to load, successful or not.
     loaded_stamps: Stamps,
-    /// Whether that attempt failed. It is then retried, because `chmod` changes neither size nor modification time.
+    /// Whether that attempt failed. It is then retried, because the cause may lie outside the files.
     load_failed: bool,
     checked_at: Instant,
 }
 
-/// The modification time and length of each file that exists.
+/// The modification time and length of each file that can be opened.
 type Stamps = Vec<Option<(SystemTime, u64)>>;
 
 impl<T: Send + Sync + 'static> Reloading<T> {
@@ -82,6 +86,41 @@ impl<T: Send + Sync + 'static> Reloading<T> {
 
     pub(super) fn current_at(&self, now: Instant) -> Arc<T> {
         self.0.refresh(now).value.clone()
+    }
+
+    /// Reads a list of credentials, with one on each line. `format` says how to write a line.
+    ///
+    /// Only the first reading fails. Later, a line that `parse` refuses is left out, and a file that cannot be read has no
+    /// entries. Keeping the previous list would keep the credentials that the same edit has revoked.
+    pub fn list<E: 'static>(
+        file: &Path,
+        parse: fn(&str) -> Option<E>,
+        format: &'static str,
+    ) -> Result<Self, TlsError>
+    where
+        T: FromIterator<E>,
+    {
+        let file = file.to_owned();
+        let is_first = AtomicBool::new(true);
+        Self::new(vec![file.clone()], move || {
+            let read = crate::text::read(&file);
+            let text = read.as_deref().unwrap_or_default();
+            let mut lines = text.lines();
+            let bad = lines.position(|line| entries(line).any(|entry| parse(entry).is_none()));
+            let problem = match &read {
+                Ok(_) => bad.map(|index| format!("line {} is not valid", index + 1)),
+                Err(error) => Some(error.to_string()),
+            };
+            let error = problem.map(|problem| TlsError::new(&file, problem, format));
+            match (error, is_first.swap(false, Ordering::Relaxed)) {
+                (Some(error), true) => return Err(error),
+                (Some(error), false) => {
+                    tracing::warn!(%error, "a list of credentials changed; only its valid lines stay in use");
+                }
+                (None, _) => {}
+            }
+            Ok(entries(text).filter_map(parse).collect())
+        })
     }
 }
 
@@ -148,6 +187,10 @@ impl<T> fmt::Debug for Reloading<T> {
 fn stamps(files: &[PathBuf]) -> Stamps {
     let stamp = |file: &PathBuf| {
         let found = std::fs::metadata(file).ok()?;
+        // Opening a pipe could block.
+        if found.is_file() {
+            std::fs::File::open(file).ok()?;
+        }
         Some((found.modified().ok()?, found.len()))
     };
     files.iter().map(stamp).collect()

@@ -370,3 +370,30 @@ fn every_error_names_the_file_and_what_is_wrong() {
         "is not the key of",
     );
 }
+
+#[test]
+fn broken_list_keeps_no_revoked_credential() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("list");
+    let load = || Reloading::<Vec<u8>>::list(&file, |line| line.parse().ok(), "write numbers");
+    std::fs::write(&file, "1\n# 9\nsecret\n").unwrap();
+    let error = load().unwrap_err().to_string();
+    assert!(
+        error.contains("line 3") && !error.contains("secret"),
+        "{error}"
+    );
+
+    std::fs::write(&file, "1\n2\n").unwrap();
+    let list = load().unwrap();
+    let mut now = std::time::Instant::now();
+    let mut reloaded = || {
+        now += super::reload::RELOAD_INTERVAL;
+        list.current_at(now).to_vec()
+    };
+    std::fs::write(&file, "2\nnot valid\n3\n").unwrap();
+    assert_eq!(reloaded(), [2, 3]);
+    std::fs::remove_file(&file).unwrap();
+    assert!(reloaded().is_empty());
+    std::fs::write(&file, "4").unwrap();
+    assert_eq!(reloaded(), [4]);
+}

@@ -58,6 +58,7 @@ struct Registration {
     check: Option<CheckRecord>,
     checks: Vec<CheckRecord>,
     skip_node_update: bool,
+    locality: StringMap,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -74,6 +75,11 @@ struct Deregistration {
 pub(super) async fn register(request: &ApiRequest) -> Result<Response> {
     let body: Registration = request.json(Mode::Strict)?;
     ensure!(!body.node.is_empty(), "Must provide node");
+    ensure!(
+        body.locality.iter().all(|(_, value)| value.is_empty()),
+        BAD_REQUEST,
+        "Locality is not supported for a node; set it on the service, or use NodeMeta"
+    );
     ensure!(
         !body.address.is_empty() || body.skip_node_update,
         "Must provide address if SkipNodeUpdate is not set"

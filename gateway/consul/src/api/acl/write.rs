@@ -50,6 +50,7 @@ struct Input {
     policies: Vec<Link>,
     roles: Vec<Link>,
     local: bool,
+    auth_method: String,
     expiration_time: String,
     #[serde(rename = "ExpirationTTL", with = "go::nanos")]
     expiration_ttl: i64,
@@ -101,6 +102,10 @@ impl Input {
             record.policies = resolve(request, Kind::Policy, &self.policies)?;
         }
         if kind == Kind::Token {
+            ensure!(
+                self.auth_method.is_empty(),
+                "AuthMethod is not supported: Meridian has no auth methods. Remove that field"
+            );
             record.roles = resolve(request, Kind::Role, &self.roles)?;
             record.local_to = if self.local {
                 Some(request.region()?)
