@@ -41,7 +41,7 @@ const IDENTITIES: (Effect, &str) = (
 const SCOPES: (Effect, &str) = (Effect::Refused, r#"{"Namespace": "a", "Partition": "a"}"#);
 const COMPUTED: (Effect, &str) = (
     Effect::None,
-    r#"{"Hash": "AA==", "CreateIndex": 7, "ModifyIndex": 7}"#,
+    r#"{"Hash": "AA==", "CreateTime": "2020-01-01T00:00:00Z", "CreateIndex": 7, "ModifyIndex": 7}"#,
 );
 
 const WRITES: &[Write] = &[
@@ -81,7 +81,10 @@ const WRITES: &[Write] = &[
                 r#"{"AccessorID": "GIVEN", "SecretID": "GIVEN", "Roles": [{"Name": "linked"}], "Local": true,
                     "ExpirationTTL": "1h", "ExpirationTime": "2200-01-01T00:00:00Z"}"#,
             ),
-            (Effect::Refused, r#"{"AuthMethod": "k8s", "Rules": "x"}"#),
+            (
+                Effect::Refused,
+                r#"{"AuthMethod": "k8s", "Rules": "x", "expiration_ttl": "1h"}"#,
+            ),
             IDENTITIES,
             SCOPES,
             COMPUTED,

@@ -6,6 +6,7 @@ use meridian_tests::{
     expect::same,
     gateway::{Gateway, GatewayPlan},
     nacos::named,
+    plain_http,
     process::clean_command,
     release::Release,
     users,
@@ -151,4 +152,30 @@ async fn only_an_operator_gets_a_snapshot_or_becomes_root_while_a_login_exists()
     let root = format!("--user=root:{}", users::PASSWORD);
     let as_root = [&snapshot[..], &[&root]].concat();
     same("root's snapshot", refusal(&stranger, &as_root)?, None)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_stays_closed_after_a_deletion_and_for_a_query_with_a_token() -> Result<()> {
+    let query =
+        format!(r#"{{"Name": "q", "Token": "{MANAGEMENT}", "Service": {{"Service": "web"}}}}"#);
+    for requests in [
+        &[
+            (Method::PUT, "kv/a", "secret"),
+            (Method::DELETE, "kv/a", ""),
+        ][..],
+        &[(Method::POST, "query", &query)],
+    ] {
+        let single = Single::start(ACLS).await?;
+        let address = single.consul.address;
+        for (method, path, body) in requests {
+            let path = format!("/v1/{path}?token={MANAGEMENT}");
+            let request =
+                plain_http::request(address, method.clone(), &path, (*body).to_owned().into())?;
+            same(&path, plain_http::call(address, request).await?.status, 200)?;
+        }
+        let file = single.home.dir().join("snapshot.db").display().to_string();
+        let error = refusal(&single.gateway.gateway, &["snapshot", "save", &file])?;
+        ensure!(error.is_some_and(|error| error.contains("gateway.etcd.operators")));
+    }
+    Ok(())
 }

@@ -1,6 +1,12 @@
 //! SASL logins of the Java client, and imports from a ZooKeeper that requires them.
 
-use std::{fs, net::SocketAddr, path::Path, process::Command};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -14,10 +20,11 @@ use meridian_testkit::{
     prerequisite::require,
     process::{Process, stdout_of},
 };
-use meridian_tests::gateway::run_cli;
+use meridian_tests::{gateway::run_cli, wait::TIMEOUT};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    time::sleep,
 };
 
 use crate::fixture::*;
@@ -260,5 +267,36 @@ async fn kerberos_identifies_clients_and_imports() -> Result<()> {
             Error::AuthFailed as i32
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn edit_of_the_users_file_ends_the_revoked_connections_despite_a_mistake() -> Result<()> {
+    let etcd = start_etcd().await?;
+    let users = etcd.dir().join("users");
+    fs::write(&users, "kept:1\nremoved:2\nchanged:3\n")?;
+    let settings = format!("[gateway.zookeeper.sasl]\nusers_file = {users:?}");
+    let (_gateway, address) = start_gateway(etcd.endpoint(0), &settings).await?;
+    let mut clients = Vec::new();
+    for (user, password) in [("kept", "1"), ("removed", "2"), ("changed", "3")] {
+        let mut client = connect(address).await?;
+        client.log_in_with_password(user, password).await?;
+        clients.push(client);
+    }
+    let edited = users.with_extension("new");
+    fs::write(&edited, "kept:1\na mistake\nchanged:4\n")?;
+    fs::rename(edited, users)?;
+    let deadline = Instant::now() + TIMEOUT;
+    while clients.len() > 1 {
+        ensure!(Instant::now() < deadline, "a revoked user still reads");
+        assert_eq!(code(&mut clients[0], get("/")).await?, 0);
+        for index in (1..clients.len()).rev() {
+            if code(&mut clients[index], get("/")).await.is_err() {
+                clients.remove(index);
+            }
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(code(&mut clients[0], get("/")).await?, 0);
     Ok(())
 }

@@ -70,6 +70,14 @@ impl Selection {
         Ok((plan, image))
     }
 
+    /// Fails if the plan's settings and CAs may lack the revocation of a certificate.
+    pub(crate) fn check_installation(&self, plan: &Plan) -> Result<()> {
+        if plan.has_lost_newest_installation && plan.installation.is_some() && !self.old_users {
+            return Err(access::lost_newest("list of revoked certificates", plan));
+        }
+        Ok(())
+    }
+
     /// Adds the revocations that the `site`'s etcd has, and the archive may still lack.
     pub(crate) async fn keep_present_access(
         &self,

@@ -237,9 +237,9 @@ pub trait Space: Send + Sync {
         false
     }
 
-    /// Whether the `past` item has existed until now. Otherwise it was deleted, and the `present` one has its name.
-    fn is_same_item(&self, _present: &Item, _past: &Item) -> bool {
-        true
+    /// Whether the access rules for the `past` item depend on more than the `present` one, such as a deletion between them.
+    fn needs_rules_between(&self, _past: &Item, _present: &Item) -> bool {
+        false
     }
 
     /// Changes the access rules that an edit sets, so that they give nobody access back. Returns whether they changed.

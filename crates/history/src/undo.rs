@@ -147,7 +147,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     })
 }
 
-/// Gives each item that returns from a deletion the last access rules that it has had. Returns the names whose rules that changes.
+/// Gives each item whose present state does not show its last access rules, such as a deleted one, those rules. Returns the names whose rules that changes.
 async fn keep_last_rules(
     job: &Job<'_>,
     edits: Vec<&mut Edit>,
@@ -156,9 +156,9 @@ async fn keep_last_rules(
 ) -> Result<Names, Error> {
     let mut returning = BTreeMap::new();
     for edit in edits {
-        // An item that exists now may have been deleted and created again.
         if let Some(item) = &edit.after
-            && (edit.before.as_ref()).is_none_or(|present| !job.space.is_same_item(present, item))
+            && (edit.before.as_ref())
+                .is_none_or(|present| job.space.needs_rules_between(item, present))
         {
             returning.insert(edit.name.clone(), (item.attributes.clone(), edit));
         }

@@ -1,11 +1,14 @@
 //! The stored tokens, policies and roles as a whole, in whichever format they are (decision 0058).
 
-use meridian_keyspace::{Record, SharedKeyspace};
+use meridian_keyspace::{KeyRange, Record, Revision, SharedKeyspace};
 
 use crate::{format::ACL_PREFIXES, keys};
 
 /// The keys that turn the ACLs on and close the bootstrap. Without them a stranger has more access, not less.
 const LOCKS: [&[u8]; 2] = [b"settings", b"bootstrap"];
+
+/// Limits the search for deleted keys. Any result of it is enough.
+const VISITS_MAX: usize = 16;
 
 /// Returns the prefixes of the keys.
 pub fn prefixes() -> Vec<String> {
@@ -29,6 +32,20 @@ fn has_any(keys: &SharedKeyspace, name: &str) -> bool {
 /// Whether any token is stored, and with it a secret.
 pub fn has_tokens(keys: &SharedKeyspace) -> bool {
     has_any(keys, "token/") || has_any(keys, "unconfirmed/")
+}
+
+/// Whether a key exists under `prefix`, or may have existed while the ACLs were on. etcd's history and snapshots keep deleted
+/// values, so this is true unless the replica's history shows that there was no such key.
+pub fn may_have_protected(keys: &SharedKeyspace, prefix: &[u8]) -> bool {
+    let range = KeyRange::prefix(prefix);
+    keys::count(keys, prefix) > 0
+        || keys.read(|keys| {
+            let settings = keys.get(&keys::path("acl", &["settings"]));
+            let enabled =
+                settings.map_or(Revision::new(1), |record| record.fields().create_revision);
+            let changes = keys.revisions_in(range.span(), enabled.next(), VISITS_MAX);
+            changes.is_none_or(|revisions| !revisions.is_empty())
+        })
 }
 
 /// Whether all gateways enforce the ACLs.

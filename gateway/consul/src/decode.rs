@@ -15,16 +15,20 @@ use serde_json::{Error, Map, Result, Value, json};
 const EMBEDDED: &str = "*";
 
 /// Fields of Consul's types that clients send and Meridian does not need.
-const IGNORED_FIELDS: [&str; 22] = [
+const IGNORED_FIELDS: [&str; 27] = [
     "Address",
+    "AuthMethodNamespace",
     "ContentHash",
     "CreateIndex",
+    "CreateTime",
     "Datacenter",
     "DeregisterCriticalServiceAfterDuration",
     "EnterpriseMeta",
     "ExposedPort",
+    "Hash",
     "Interval",
     "IntervalDuration",
+    "Legacy",
     "Locality",
     "ModifyIndex",
     "Namespace",
@@ -33,6 +37,7 @@ const IGNORED_FIELDS: [&str; 22] = [
     "Partition",
     "PeerName",
     "Shell",
+    "TemplateID",
     "Timeout",
     "TimeoutDuration",
     "Token",

@@ -32,7 +32,7 @@ use crate::{
     dns::{self, DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     frontend::serve,
     import,
-    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX, count},
+    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX},
     metrics::METRICS,
     records::Records,
     regions::RegionsConfig,
@@ -132,8 +132,11 @@ impl Protocol for Consul {
         let needs_token = access::is_enforced(keys)
             || settings.is_some_and(|settings| settings.requires_token(conf.acl()));
         let global = settings.map_or(KV_PREFIX, |settings| &settings.kv_prefix);
-        let has_entries = |prefix: &&str| count(keys, prefix.as_bytes()) > 0;
-        access::has_tokens(keys) || needs_token && [global, DATACENTERS].iter().any(has_entries)
+        // A prepared query can contain a token.
+        let queries = meridian_catalog::keys::path("query", &[]);
+        let prefixes = [global.as_bytes(), DATACENTERS.as_bytes(), &queries];
+        let is_used = |prefix| access::may_have_protected(keys, prefix);
+        access::has_tokens(keys) || needs_token && prefixes.into_iter().any(is_used)
     }
 
     fn access_prefixes(&self, _restored: &[Record]) -> Vec<String> {

@@ -131,7 +131,9 @@ pub trait DeletedRules {
     fn prefix(&self) -> &str;
 
     /// Takes all keys under that prefix at a revision that does not follow the previous one, as after a gap or a restore.
-    fn resume(&mut self, revision: Revision, records: Vec<Record>);
+    ///
+    /// Protected data that was deleted in a gap has unknown rules, so it is closed to everyone. Returns how many items that affects.
+    fn resume(&mut self, revision: Revision, records: Vec<Record>, follows_gap: bool) -> usize;
 
     /// Takes the next revision with keys under that prefix.
     fn apply(&mut self, commit: Commit);

@@ -15,7 +15,9 @@ use crate::{
     acl,
     history::{PastNode, PastTree},
     journal::Journal,
+    jute::Encode,
     node::{Node, node_key},
+    proto::Acl,
     settings::PREFIX,
     store::{CHECKPOINT, JOURNAL, NODES, PROTECTED, UNDO, Writes},
 };
@@ -59,7 +61,7 @@ pub(crate) fn trees(records: &[Record]) -> Vec<String> {
     custom.chain([PREFIX]).map(str::to_owned).collect()
 }
 
-/// Follows the ACLs of the restored nodes that were deleted since, up to their deletion.
+/// Follows the ACLs of the restored nodes that were deleted or replaced since.
 struct DeletedNodes {
     prefix: String,
     tree: PastTree,
@@ -67,19 +69,19 @@ struct DeletedNodes {
     nodes: HashMap<String, Node>,
 }
 
-/// Returns `None` unless the tree under `prefix` has a persistent node at `revision` that it lacks in `newest`.
+/// Returns `None` unless the tree under `prefix` has a persistent node at `revision` whose last ACL `newest` does not show.
 pub(crate) fn follow_deleted(
     prefix: String,
     (revision, restored): (Revision, &[Record]),
     newest: &[Record],
 ) -> Option<Box<dyn DeletedRules>> {
     let (newest, _) = load(&prefix, newest);
-    let is_deleted = |(key, node): &(String, Node)| {
+    let needs_log = |(key, node): &(String, Node)| {
         let new = newest.store.load::<Node>(key);
-        node.stat.ephemeral_owner == 0 && new.is_none_or(|new| new.origin() != node.origin())
+        node.stat.ephemeral_owner == 0 && new.is_none_or(|new| node.needs_states_before(&new))
     };
     let (past, _) = load(&prefix, restored);
-    let nodes: HashMap<_, _> = nodes(&past).filter(is_deleted).collect();
+    let nodes: HashMap<_, _> = nodes(&past).filter(needs_log).collect();
     if nodes.is_empty() {
         return None;
     }
@@ -96,13 +98,25 @@ impl DeletedRules for DeletedNodes {
         &self.prefix
     }
 
-    fn resume(&mut self, revision: Revision, records: Vec<Record>) {
-        self.tree = PastTree::new(&self.prefix, revision, records);
-        for (path, later) in self.tree.nodes() {
-            if let Some(node) = self.nodes.get_mut(&node_key(&path)) {
-                node.follow_acl(&later.into_node());
+    fn resume(&mut self, revision: Revision, records: Vec<Record>, follows_gap: bool) -> usize {
+        let before = std::mem::replace(
+            &mut self.tree,
+            PastTree::new(&self.prefix, revision, records),
+        );
+        let mut closed = 0;
+        for (key, node) in &mut self.nodes {
+            let later = self.tree.node(key);
+            let is_own = |other: &Node| other.origin() == node.origin();
+            let has_vanished = before.node(key).is_some_and(|before| is_own(&before))
+                && !later.as_ref().is_some_and(is_own);
+            if follows_gap && has_vanished && acl::protects(&node.acl) {
+                node.acl = Acl::world(0).to_bytes();
+                closed += 1;
+            } else if let Some(later) = later {
+                node.follow_acl(&later);
             }
         }
+        closed
     }
 
     fn apply(&mut self, commit: Commit) {
@@ -210,9 +224,8 @@ mod tests {
     use crate::{
         command::Command,
         journal::EntryHeader,
-        jute::Encode,
         node::Caller,
-        proto::{Acl, ClientRequest, Identity, NewNode},
+        proto::{ClientRequest, Identity, NewNode},
     };
 
     fn only(user: &str) -> Vec<Acl> {
@@ -381,7 +394,19 @@ mod tests {
         };
         let gone = || delete("/a");
         let nobody = || Acl::world(0);
+        let all_addresses = vec![Acl {
+            permissions: Acl::ALL,
+            identity: Identity::new("ip", "0.0.0.0/0"),
+        }];
         let histories = [
+            (
+                vec![own("ann"), replace(), set_acl("/a", all_addresses)],
+                nobody(),
+            ),
+            (
+                vec![own("thief"), give("ann"), replace(), set_acl("/a", open())],
+                only("ann"),
+            ),
             (vec![own("thief"), give("ann"), gone()], only("ann")),
             (vec![own("ann"), gone(), own("bob")], nobody()),
             (vec![own("ann"), gone(), own("thief"), gone()], nobody()),
@@ -412,9 +437,14 @@ mod tests {
         let revision = restored[0].mod_revision();
         let mut deleted = follow_deleted(PREFIX.to_owned(), (revision, &restored), &[]).unwrap();
         let later = checkpointed(&[create("/a", only("thief")), set_acl("/a", only("ann"))]);
-        deleted.resume(Revision::new(1 << 30), later);
+        assert_eq!(deleted.resume(Revision::new(1 << 30), later, true), 0);
         assert!(deleted.keep_last(&mut restored));
         assert_eq!(acl_of(&restored, "/a"), only("ann").to_bytes());
+
+        // Its ACL may have changed once more before its deletion.
+        assert_eq!(deleted.resume(Revision::new(1 << 31), Vec::new(), true), 1);
+        assert!(deleted.keep_last(&mut restored));
+        assert_eq!(acl_of(&restored, "/a"), Acl::world(0).to_bytes());
     }
 
     #[test]

@@ -38,9 +38,10 @@ pub(crate) fn check(acl: &Bytes, permissions: i32, identities: &[Identity]) -> R
     if allowed { Ok(()) } else { Err(Error::NoAuth) }
 }
 
-/// Whether the encoded `acl` lets every client read the node.
+/// Whether the encoded `acl` lets every client read the node, at least over IPv4 or over IPv6.
 pub(crate) fn is_public(acl: &Bytes) -> bool {
-    check(acl, Acl::READ, &[]).is_ok()
+    let all_addresses = ["0.0.0.0/0", "::/0"].map(|network| Identity::new("ip", network));
+    check(acl, Acl::READ, &all_addresses).is_ok()
 }
 
 /// Whether the encoded `acl` hides the node's data, or tells some clients from others.

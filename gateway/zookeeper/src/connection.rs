@@ -221,7 +221,7 @@ async fn serve_session(
                     // The client can write again after it has reconnected.
                     Mode::ReadOnly => !frontend.writer.is_cut_off(),
                 };
-                if pipeline.is_stuck() || is_silent || must_reconnect {
+                if pipeline.is_stuck() || pipeline.is_revoked() || is_silent || must_reconnect {
                     return None;
                 }
                 tick.as_mut().reset((Instant::now() + TICK_INTERVAL).into());

@@ -182,6 +182,10 @@ impl PastTree {
         paths.filter_map(move |path| PastNode::load(store, &path).map(|node| (path, node)))
     }
 
+    pub(crate) fn node(&self, key: &str) -> Option<Node> {
+        self.0.store.load(key)
+    }
+
     /// Returns the keys under the prefix, with the lengths of their values, as they are once the journal is stored.
     pub fn checkpointed_keys(&self) -> BTreeMap<Bytes, usize> {
         let store = &self.0.store;

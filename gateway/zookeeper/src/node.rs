@@ -105,6 +105,17 @@ impl Node {
         (self.stat.czxid, self.stat.ctime)
     }
 
+    fn is_replaced_by_public(&self, later: &Self) -> bool {
+        self.stat.mzxid != later.stat.mzxid
+            && acl::is_public(&later.acl)
+            && !acl::is_public(&self.acl)
+    }
+
+    /// Whether [`Node::follow_acl`] also needs the states between this one and the `present` one.
+    pub(crate) fn needs_states_before(&self, present: &Self) -> bool {
+        self.origin() != present.origin() || self.is_replaced_by_public(present)
+    }
+
     /// Prepares this earlier state for being put back, given a `later` state of its path. Call it for each of them, in
     /// their order. The resulting ACL gives nobody access back, and shows the earlier data to nobody who had no right to it.
     pub(crate) fn follow_acl(&mut self, later: &Self) {
@@ -115,10 +126,7 @@ impl Node {
         }
         // The built-in nodes of a tree that was deleted and begun again have the same origin, but no ACL was ever set.
         let is_same_node = self.origin() == later.origin() && later.stat.aversion != 0;
-        let publishes_other_data = self.stat.mzxid != later.stat.mzxid
-            && acl::is_public(&later.acl)
-            && !acl::is_public(&self.acl);
-        self.acl = if is_same_node && !publishes_other_data {
+        self.acl = if is_same_node && !self.is_replaced_by_public(later) {
             later.acl.clone()
         } else {
             acl::intersect(&self.acl, &later.acl)

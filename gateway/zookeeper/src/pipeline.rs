@@ -1,7 +1,7 @@
 //! Executes the requests of one connection in the order in which they arrived.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -122,6 +122,8 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) last_opcode: i32,
     /// The SASL login in progress.
     exchange: Option<Exchange>,
+    /// The users as which the client has logged in with DIGEST-MD5, each with its password at that time.
+    passwords: BTreeMap<String, Option<String>>,
     /// Whether the client must still log in with SASL.
     needs_login: bool,
 }
@@ -148,6 +150,7 @@ impl<'a> Pipeline<'a> {
             last_progress: Instant::now(),
             last_opcode: 0,
             exchange: None,
+            passwords: BTreeMap::new(),
             needs_login: frontend.config.requires_login(),
         }
     }
@@ -398,6 +401,14 @@ impl<'a> Pipeline<'a> {
         Ok(Bytes::new())
     }
 
+    /// Whether `users_file` no longer has a password with which the client has logged in.
+    pub(crate) fn is_revoked(&self) -> bool {
+        let sasl = self.frontend.config.sasl.as_ref();
+        self.passwords.iter().any(|(user, password)| {
+            password.is_none() || sasl.and_then(|sasl| sasl.password_of(user)) != *password
+        })
+    }
+
     /// Performs one step of a SASL login.
     fn log_in(&mut self, token: &[u8]) -> Reply {
         let sasl = self
@@ -406,10 +417,15 @@ impl<'a> Pipeline<'a> {
             .sasl
             .as_ref()
             .ok_or(Error::AuthFailed)?;
+        let has_password = matches!(self.exchange, Some(Exchange::Digest { .. }));
         let (challenge, user) = sasl.step(&mut self.exchange, token, self.conn.address)?;
         if let Some(user) = user {
             let is_superuser = sasl.config.super_users.contains(&user);
-            self.add_identity(Identity::new(acl::SASL, user), is_superuser)?;
+            self.add_identity(Identity::new(acl::SASL, &*user), is_superuser)?;
+            if has_password {
+                let password = sasl.password_of(&user);
+                self.passwords.insert(user, password);
+            }
             self.needs_login = false;
             self.conn.shared.lock().is_anonymous = false;
         }

@@ -61,6 +61,11 @@ impl Sasl {
         })
     }
 
+    /// Returns the password that `users_file` has for `user` now.
+    pub(crate) fn password_of(&self, user: &str) -> Option<String> {
+        self.users.as_ref()?.current().get(user).cloned()
+    }
+
     /// Answers a client's token. The protocol cannot carry the reason for a failure, so it is logged.
     pub(crate) fn step(
         &self,

@@ -124,9 +124,10 @@ impl Space for Znodes {
         true
     }
 
-    fn is_same_item(&self, present: &Item, past: &Item) -> bool {
-        let origin = |item| past_node(item).map(|node| node.into_node().origin());
-        origin(present) == origin(past)
+    fn needs_rules_between(&self, past: &Item, present: &Item) -> bool {
+        let node = |item| past_node(item).map(PastNode::into_node);
+        let nodes = node(past).zip(node(present));
+        nodes.is_some_and(|(past, present)| past.needs_states_before(&present))
     }
 
     fn keep_access(&self, edit: &mut Edit) -> bool {

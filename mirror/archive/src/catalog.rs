@@ -68,9 +68,18 @@ impl Run {
 
     /// The last object at whose time the run had every write. Later objects may only mark the start of a session.
     pub(crate) fn complete(&self) -> &Link {
+        let cut = self.cut_end().map_or(u64::MAX, |link| link.first);
         let mut links = self.links.iter().map(|(link, _)| link);
-        let complete = links.rfind(|link| link.header.is_complete());
+        let complete = links.rfind(|link| link.first < cut && link.header.is_complete());
         complete.unwrap_or(&self.links[0].0)
+    }
+
+    /// The object with the run's last revision, if a restore has left its later revisions behind.
+    pub(crate) fn cut_end(&self) -> Option<&Link> {
+        let (_, end) = self.end();
+        let mut links = self.links.iter();
+        let (link, _) = links.rfind(|(link, last)| last == end && *last < link.header.last)?;
+        Some(link)
     }
 
     /// Each object with users, and the first link that refers to it.

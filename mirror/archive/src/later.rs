@@ -7,6 +7,7 @@ use meridian_keyspace::{Commit, KeyRange, Record, Revision, prefix_end};
 
 use crate::{
     catalog::{Archive, Run, windows},
+    format::RESTORED,
     replay::{ATTEMPTS, find},
     store::{ArchiveError, Result},
 };
@@ -17,7 +18,14 @@ pub enum LaterStep {
     /// The keys that the next revision has changed.
     Commit(Commit),
     /// All keys at a revision that does not follow the previous step, because of a gap, a failover or a restore.
-    Keys(Revision, Vec<Record>),
+    Keys {
+        /// That revision.
+        revision: Revision,
+        /// Its keys.
+        records: Vec<Record>,
+        /// Whether the archive lacks the revisions before it.
+        follows_gap: bool,
+    },
 }
 
 impl Archive {
@@ -72,7 +80,7 @@ impl Archive {
         let catalog = self.catalog(BTreeMap::new()).await?;
         let mut ends = catalog.branches().split_off(&branch.unwrap_or(u64::MAX));
         ends.insert(u64::MAX);
-        // The number of the last object that was visited.
+        // The number and the last revision of the last object that was visited.
         let mut visited = None;
         for end in ends {
             let runs = catalog.runs(end);
@@ -80,9 +88,11 @@ impl Archive {
                 && let Some((run, _)) = find(&runs, revision)
             {
                 self.visit_log(run, revision, range, &mut visit).await?;
-                visited = Some(run.end().0.last);
+                visited = Some((run.end().0.last, run.end().1));
             }
-            let Some(number) = &mut visited else { break };
+            let Some((number, last)) = &mut visited else {
+                break;
+            };
             for run in &runs {
                 let Some((next, _)) = run.links.iter().find(|(link, _)| link.last > *number) else {
                     continue;
@@ -101,7 +111,12 @@ impl Archive {
                 };
                 let replay = (self.store).replay((run, base), (range, start), &mut keep, &|| {});
                 replay.await?;
-                visit(LaterStep::Keys(Revision::new(start), records));
+                visit(LaterStep::Keys {
+                    revision: Revision::new(start),
+                    records,
+                    follows_gap: (1..RESTORED).contains(&(start - *last)),
+                });
+                *last = run.end().1;
                 self.visit_log(run, start, range, &mut visit).await?;
             }
         }

@@ -75,6 +75,15 @@ pub struct Plan {
     /// The number of objects at the archive's end that cannot be read.
     #[serde(skip)]
     pub unreadable_end: u64,
+    /// The archive's last revision. Damage can keep it from being restored.
+    #[serde(skip)]
+    pub last_revision: i64,
+    /// Whether no copy of the newest users is left.
+    #[serde(skip)]
+    pub has_lost_newest_users: bool,
+    /// Whether [`Plan::installation`] is an earlier state than the newest.
+    #[serde(skip)]
+    pub has_lost_newest_installation: bool,
     /// The revision at which the new cluster starts.
     pub new_revision: i64,
     /// The number of keys.
@@ -197,7 +206,8 @@ impl Archive {
         if let Some(name) = &name {
             plan.installation = self.store.get::<()>(name).await?.1.installation;
         }
-        if name != catalog.installation() {
+        plan.has_lost_newest_installation = name != catalog.installation();
+        if plan.has_lost_newest_installation {
             plan.warnings
                 .push("the archive has lost the newest settings and CAs".to_owned());
         }
@@ -225,6 +235,7 @@ impl Archive {
                     .map(|(auth_revision, newest)| (auth_revision + AUTH_BUMP, newest));
                 break;
             }
+            plan.has_lost_newest_users = true;
         }
         Ok(())
     }
@@ -280,6 +291,7 @@ impl Archive {
             contents: contents(catalog, until),
             warnings: catalog.problems().collect(),
             unreadable_end,
+            last_revision: catalog.chain.last().map_or(0, |head| head.header.last),
             new_revision: highest.max().unwrap_or(0) + BUMP + age_ms as i64 * BUMP_PER_MS,
             ..Plan::default()
         };

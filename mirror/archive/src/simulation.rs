@@ -323,13 +323,82 @@ fn what_follows_a_branch_leads_through_later_branches_to_the_end() {
                 assert_eq!(commit.revision.get(), last + 1);
                 (last, commits) = (last + 1, commits + 1);
             }
-            crate::LaterStep::Keys(revision, _) => (last, resumed) = (revision.get(), resumed + 1),
+            crate::LaterStep::Keys {
+                revision,
+                follows_gap,
+                ..
+            } => {
+                assert!(!follows_gap);
+                (last, resumed) = (revision.get(), resumed + 1);
+            }
         };
         let all = meridian_keyspace::KeyRange::all();
         let visited = (world.archive).visit_after(start, branches.first().copied(), &all, visit);
         visited.await.unwrap();
         assert_eq!((last, resumed), (world.etcd.revision(), 2));
         assert!(commits > last - start, "the lost revisions are missing");
+    });
+}
+
+#[test]
+fn a_time_that_only_a_branch_has_is_not_restored_without_it() {
+    simulate(1, async |world| {
+        world.start("a");
+        world.check().await;
+        world.work(2).await;
+        let kept_ms = true_ms();
+        let mut lost_ms = 0;
+        let lost = async {
+            sleep(secs(1)).await;
+            world.work(3).await;
+            lost_ms = true_ms();
+            // Until their objects are merged with those before them.
+            sleep(secs(150)).await;
+        };
+        world.etcd.lose(lost).await;
+        world.nodes.clear();
+        world.burst().await;
+        let revision = world.etcd.model.lock().position.revision;
+        world.etcd.cluster().compact(revision, false).await.unwrap();
+        world.start("a");
+        world.check().await;
+        assert!(world.restores_time(Target::Time(kept_ms), kept_ms).await);
+        let error = world
+            .restore(Target::Time(lost_ms))
+            .await
+            .map(drop)
+            .unwrap_err();
+        assert!(error.to_string().contains("--branch"), "{error}");
+    });
+}
+
+#[test]
+fn a_plan_says_that_the_newest_users_or_settings_are_lost() {
+    simulate(1, async |world| {
+        world.start("a");
+        world.check().await;
+        let early = Target::Revision(world.etcd.revision());
+        world.work(2).await;
+        world.etcd.change_all_but_keys().await;
+        world.check().await;
+        world.nodes.clear();
+        let losses = async || {
+            let (plan, _) = world.restore(early).await.unwrap();
+            (
+                plan.has_lost_newest_users,
+                plan.has_lost_newest_installation,
+            )
+        };
+        assert_eq!(losses().await, (false, false));
+        let catalog = world.archive.catalog([].into()).await.unwrap();
+        world.bucket.remove(&catalog.installation().unwrap()).await;
+        assert_eq!(losses().await, (false, true));
+        let users = catalog.chain.last().unwrap().header.users.as_ref().unwrap();
+        world
+            .bucket
+            .remove(&crate::format::data_name(users.id, 0))
+            .await;
+        assert_eq!(losses().await, (true, true));
     });
 }
 

@@ -172,8 +172,13 @@ impl<'a> Timeline<'a> {
                 }
             }
             let ((_, last), complete) = (run.end(), run.complete());
-            let is_covered =
-                complete.header.is_current && is_later(complete, complete.header.time_ms);
+            let is_covered = if let Some(end) = run.cut_end() {
+                // Later times belong to a branch.
+                let first_lost = self.times(end, *last + 1).await?.pop();
+                first_lost.is_some_and(|(made_ms, is_exact)| is_exact && is_later(end, made_ms))
+            } else {
+                complete.header.is_current && is_later(complete, complete.header.time_ms)
+            };
             return Ok(Some((*last, newer_runs == 0 || is_covered)));
         }
         Ok(None)

@@ -1,6 +1,6 @@
 //! An undo or a restore gives nobody access back, unless the operator asks for that.
 
-use std::fs;
+use std::{collections::BTreeSet, fs, net::SocketAddr};
 
 use anyhow::{Context, Result};
 use http::Method;
@@ -18,6 +18,26 @@ use super::{
 };
 
 const NO_AUTH: i32 = -102;
+
+/// Returns the gateway, and the URL of its archive.
+async fn start_with_archive(home: &Cluster) -> Result<(Everything, String)> {
+    fs::create_dir(home.dir().join("archive"))?;
+    let url = format!("file://{}/archive", home.dir().display());
+    let mut plan = GatewayPlan::new(home.endpoints());
+    for (key, value) in [("URL", &*url), ("ALLOW_UNENCRYPTED", "true")] {
+        let variable = format!("MERIDIAN__ARCHIVE__{key}");
+        plan.env.push((variable, value.into()));
+    }
+    Ok((Everything::start(home, plan, "").await?, url))
+}
+
+/// Returns the home's revision.
+async fn wait_until_archived(home: &Cluster, admin: SocketAddr, url: &str) -> Result<i64> {
+    let revision = home.connect(0)?.revision().await?;
+    let check = format!("restore --from {url} --to-revision {revision} --dry-run");
+    poll("it is archived", || async { run(admin, &check, 0, "") }).await?;
+    Ok(revision)
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undo_keeps_a_narrowed_acl() -> Result<()> {
@@ -65,21 +85,9 @@ async fn undo_keeps_a_narrowed_acl() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_node_returns_with_its_last_acl() -> Result<()> {
     let home = Cluster::single(Release::newest()?).await?;
-    fs::create_dir(home.dir().join("archive"))?;
-    let url = format!("file://{}/archive", home.dir().display());
-    let mut plan = GatewayPlan::new(home.endpoints());
-    for (key, value) in [("URL", &*url), ("ALLOW_UNENCRYPTED", "true")] {
-        let variable = format!("MERIDIAN__ARCHIVE__{key}");
-        plan.env.push((variable, value.into()));
-    }
-    let all = Everything::start(&home, plan, "").await?;
+    let (all, url) = start_with_archive(&home).await?;
     let admin = all.gateway.admin;
-    let wait_for_archive = async || {
-        let revision = home.connect(0)?.revision().await?;
-        let check = format!("restore --from {url} --to-revision {revision} --dry-run");
-        poll("it is archived", || async { run(admin, &check, 0, "") }).await?;
-        anyhow::Ok(revision)
-    };
+    let wait_for_archive = || wait_until_archived(&home, admin, &url);
     let mut ann = all.zookeeper("ann:secret").await?;
     create(&mut ann, "/a", 0).await?;
     let good = wait_for_archive().await?;
@@ -118,6 +126,34 @@ async fn deleted_node_returns_with_its_last_acl() -> Result<()> {
         };
         same(flag, ann.call(read).await?.header.error, error)?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_needs_old_users_if_the_log_after_its_revision_is_lost() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (all, url) = start_with_archive(&home).await?;
+    let admin = all.gateway.admin;
+    let mut ann = all.zookeeper("ann:secret").await?;
+    create(&mut ann, "/a", 0).await?;
+    let good = wait_until_archived(&home, admin, &url).await?;
+    let objects = || {
+        let entries = fs::read_dir(home.dir().join("archive/log"))?;
+        entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<Result<BTreeSet<_>>>()
+    };
+    let earlier = objects()?;
+    create(&mut ann, "/b", 0).await?;
+    wait_until_archived(&home, admin, &url).await?;
+    let lost = &objects()? - &earlier;
+    create(&mut ann, "/c", 0).await?;
+    wait_until_archived(&home, admin, &url).await?;
+    drop(all);
+    lost.iter().try_for_each(fs::remove_file)?;
+    let restore = format!("restore --from {url} --to-revision {good} --dry-run");
+    run(admin, &restore, 1, "could undo a revocation")?;
+    run(admin, &format!("{restore} --old-users"), 0, "")?;
     Ok(())
 }
 

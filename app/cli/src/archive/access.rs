@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use meridian_archive::{AUTH_BUMP, Archive, ArchiveError, LaterStep, Plan};
 use meridian_home::cluster::{Cluster, Users};
 use meridian_keyspace::{KeyRange, Record, Revision};
@@ -14,6 +14,8 @@ use crate::command::show_warning;
 
 /// A restore must also work while the site's etcd does not.
 const SITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const OLD_USERS: &str = "--old-users, which gives access back to all who had it at that revision";
 
 /// Takes the access rules from the newest revision that `archive` can restore.
 ///
@@ -28,22 +30,27 @@ pub(super) async fn keep_archived(
     ensure!(
         plan.unreadable_end <= 1,
         "the archive's {} newest objects are damaged or were written with another key, so its newest users, tokens and ACLs \
-         are unknown. Use the newest key. If you have no other, add --old-users, which gives access back to all who had it \
-         at that revision",
+         are unknown. Use the newest key. If you have no other, add {OLD_USERS}",
         plan.unreadable_end
     );
+    if plan.has_lost_newest_users {
+        return Err(lost_newest("users", plan));
+    }
     let is_branch = branch.is_some();
     let mut differs = false;
     if let Some((auth_revision, users)) = plan.newest_users.take() {
         differs = replace_users(plan, image, auth_revision, users);
     }
-    if plan.revision < newest_revision(plan) || is_branch {
-        let newest = archive.newest_keys(&prefixes(image)).await;
+    if plan.revision < plan.last_revision || is_branch {
+        let prefixes = prefixes(image);
+        let newest = archive.newest_keys(&prefixes).await;
         let (revision, records) = newest.context("cannot read the newest tokens and ACLs")?;
-        if revision < newest_revision(plan) && !is_branch {
-            plan.warnings.push(format!(
-                "the archive is damaged after revision {revision}, so it lacks any later changes of logins, tokens and ACLs"
-            ));
+        let is_rule = |record: &Record| {
+            (prefixes.iter()).any(|prefix| record.key().starts_with(prefix.as_bytes()))
+        };
+        if revision < plan.last_revision && image.records.iter().chain(&records).any(is_rule) {
+            let what = format!("logins, tokens and ACLs, after revision {revision}");
+            return Err(lost_newest(&what, plan));
         }
         if revision >= plan.revision || is_branch {
             differs |= keep_deleted(archive, branch, plan, image, &records).await?;
@@ -52,6 +59,17 @@ pub(super) async fn keep_archived(
     }
     show_kept(differs);
     Ok(())
+}
+
+/// Returns the error for an archive without the newest state of `what`.
+pub(super) fn lost_newest(what: &str, plan: &Plan) -> anyhow::Error {
+    let damage: String = (plan.warnings.iter())
+        .map(|problem| format!("{problem}; "))
+        .collect();
+    anyhow!(
+        "{damage}the archive lacks the newest {what}, and a restore could undo a revocation. If a node still writes the \
+         archive, wait until it has repaired that. Otherwise add {OLD_USERS}"
+    )
 }
 
 /// Gives data that `newest` lacks the last rules that it has had. Returns whether any differed.
@@ -63,22 +81,33 @@ async fn keep_deleted(
     newest: &[Record],
 ) -> Result<bool> {
     let mut differs = false;
+    let mut closed = 0;
     for protocol in PROTOCOLS {
         let restored = (Revision::new(plan.revision), &image.records[..]);
         for mut rules in protocol.deleted_rules(restored, newest) {
             let range = KeyRange::prefix(rules.prefix().as_bytes());
             let apply = |step| match step {
                 LaterStep::Commit(commit) => rules.apply(commit),
-                LaterStep::Keys(revision, records) => rules.resume(revision, records),
+                LaterStep::Keys {
+                    revision,
+                    records,
+                    follows_gap,
+                } => closed += rules.resume(revision, records, follows_gap),
             };
             match (archive.visit_after(plan.revision, branch, &range, apply)).await {
-                Err(error @ ArchiveError::Damaged(..)) => plan.warnings.push(format!(
-                    "{error}, so data that was deleted after it may return with an earlier ACL"
-                )),
+                Err(error @ ArchiveError::Damaged(..)) => {
+                    plan.warnings.push(error.to_string());
+                    closed += rules.resume(Revision::new(plan.last_revision), Vec::new(), true);
+                }
                 read => read.context("cannot read the last ACLs of deleted data")?,
             }
             differs |= rules.keep_last(&mut image.records);
         }
+    }
+    if closed > 0 {
+        plan.warnings.push(format!(
+            "the archive lacks the last ACLs of {closed} deleted nodes, so only the superuser can use them. Set their ACLs again"
+        ));
     }
     Ok(differs)
 }

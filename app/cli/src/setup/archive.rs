@@ -149,6 +149,7 @@ impl Archives<'_> {
 
     async fn read(&self, source: &Archive, id: u64) -> Result<Restored> {
         let (plan, image) = self.selection.read(source).await?;
+        self.selection.check_installation(&plan)?;
         ensure!(
             !plan.lacks_users,
             "etcd 3.4 has not reported its users, so authentication would be off. To accept that, omit --restore-from, \

@@ -71,7 +71,7 @@ impl Input {
     fn of(request: &ApiRequest) -> Result<Self> {
         match request.body.trim_ascii() {
             [] => Ok(Self::default()),
-            _ => request.json(Mode::Lenient),
+            _ => request.json(Mode::Strict),
         }
     }
 
