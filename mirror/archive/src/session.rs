@@ -43,7 +43,7 @@ pub(crate) const QUEUE_BYTES_MAX: usize = 8 * OBJECT_BYTES;
 const FULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client can use a lease's id again, with another TTL.
 const TTL_CACHE_TIME: Duration = Duration::from_secs(2);
-/// An author is known at most this long after the log has delivered the revision, unless the node is overloaded.
+/// An author and a time are known at most this long after the log has delivered the revision, unless the node is overloaded.
 const AUTHOR_DELAY: Duration = Duration::from_millis(250);
 /// After this time, a listing leaves the remaining objects for the next one to check.
 const CHECK_TIME: Duration = Duration::from_secs(2);
@@ -403,7 +403,8 @@ impl<'a> Session<'a> {
         }
         let mut stamps = self.stamps(&taken).await.unwrap_or_default();
         let mut pairs = taken.iter().zip(&stamps);
-        if let Some((young, _)) = pairs.rfind(|(_, stamp)| stamp.author.is_none())
+        if let Some((young, _)) =
+            pairs.rfind(|(_, stamp)| stamp.author.is_none() || stamp.time_ms.is_none())
             && let Some(wait) = AUTHOR_DELAY.checked_sub(young.at.elapsed())
         {
             sleep(wait).await;
