@@ -1,6 +1,6 @@
 //! The stored tokens, policies and roles as a whole, in whichever format they are (decision 0058).
 
-use meridian_keyspace::{KeyRange, Record, Revision, SharedKeyspace};
+use meridian_keyspace::{KeyRange, Record, SharedKeyspace};
 
 use crate::{format::ACL_PREFIXES, keys};
 
@@ -34,16 +34,12 @@ pub fn has_tokens(keys: &SharedKeyspace) -> bool {
     has_any(keys, "token/") || has_any(keys, "unconfirmed/")
 }
 
-/// Whether a key exists under `prefix`, or may have existed while the ACLs were on. etcd's history and snapshots keep deleted
-/// values, so this is true unless the replica's history shows that there was no such key.
-pub fn may_have_protected(keys: &SharedKeyspace, prefix: &[u8]) -> bool {
+/// Whether a key exists under `prefix`, or the replica's history has one. etcd's history and snapshots keep deleted values.
+pub fn is_or_was_used(keys: &SharedKeyspace, prefix: &[u8]) -> bool {
     let range = KeyRange::prefix(prefix);
     keys::count(keys, prefix) > 0
         || keys.read(|keys| {
-            let settings = keys.get(&keys::path("acl", &["settings"]));
-            let enabled =
-                settings.map_or(Revision::new(1), |record| record.fields().create_revision);
-            let changes = keys.revisions_in(range.span(), enabled.next(), VISITS_MAX);
+            let changes = keys.revisions_in(range.span(), keys.floor().next(), VISITS_MAX);
             changes.is_none_or(|revisions| !revisions.is_empty())
         })
 }

@@ -135,7 +135,7 @@ impl Protocol for Consul {
         // A prepared query can contain a token.
         let queries = meridian_catalog::keys::path("query", &[]);
         let prefixes = [global.as_bytes(), DATACENTERS.as_bytes(), &queries];
-        let is_used = |prefix| access::may_have_protected(keys, prefix);
+        let is_used = |prefix| access::is_or_was_used(keys, prefix);
         access::has_tokens(keys) || needs_token && prefixes.into_iter().any(is_used)
     }
 

@@ -120,7 +120,7 @@ impl Protocol for Nacos {
     }
 
     fn has_protected_data(&self, _conf: &Conf, keys: &Arc<SharedKeyspace>) -> bool {
-        access::is_enforced(keys) && access::may_have_protected(keys, CONFIGS.as_bytes())
+        access::is_enforced(keys) && access::is_or_was_used(keys, CONFIGS.as_bytes())
     }
 
     fn import(&self) -> Option<Command> {
