@@ -155,17 +155,24 @@ async fn only_an_operator_gets_a_snapshot_or_becomes_root_while_a_login_exists()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_stays_closed_after_a_deletion_and_for_a_query_with_a_token() -> Result<()> {
+async fn snapshot_is_closed_for_deleted_entries_queries_and_services() -> Result<()> {
     let query =
         format!(r#"{{"Name": "q", "Token": "{MANAGEMENT}", "Service": {{"Service": "web"}}}}"#);
-    for requests in [
-        &[
-            (Method::PUT, "kv/a", "secret"),
-            (Method::DELETE, "kv/a", ""),
-        ][..],
-        &[(Method::POST, "query", &query)],
+    let deletion = [
+        (Method::PUT, "kv/a", "secret"),
+        (Method::DELETE, "kv/a", ""),
+    ];
+    for (settings, requests) in [
+        (ACLS, &deletion[..]),
+        // Only this gateway knows that a token is needed.
+        (&format!("tokens = ['{MANAGEMENT}']"), &deletion),
+        (ACLS, &[(Method::POST, "query", &query)]),
+        (
+            ACLS,
+            &[(Method::PUT, "agent/service/register", r#"{"Name": "db"}"#)],
+        ),
     ] {
-        let single = Single::start(ACLS).await?;
+        let single = Single::start(settings).await?;
         let address = single.consul.address;
         for (method, path, body) in requests {
             let path = format!("/v1/{path}?token={MANAGEMENT}");
@@ -173,8 +180,29 @@ async fn snapshot_stays_closed_after_a_deletion_and_for_a_query_with_a_token() -
                 plain_http::request(address, method.clone(), &path, (*body).to_owned().into())?;
             same(&path, plain_http::call(address, request).await?.status, 200)?;
         }
-        let file = single.home.dir().join("snapshot.db").display().to_string();
-        let error = refusal(&single.gateway.gateway, &["snapshot", "save", &file])?;
+        check_snapshot_is_closed(&single).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_stays_closed_after_the_last_config_is_deleted() -> Result<()> {
+    let single = Single::start(ACLS).await?;
+    let form = format!("tenant=dev&group=G&dataId=a&content=secret&password={MANAGEMENT}");
+    for method in ["POST", "DELETE"] {
+        let line = format!("{method} v1/cs/configs");
+        same(&line, single.nacos.request(&line, &form).await?.status, 200)?;
+    }
+    check_snapshot_is_closed(&single).await
+}
+
+/// Also asks a new gateway, which has neither the history nor the settings of the first.
+async fn check_snapshot_is_closed(single: &Single) -> Result<()> {
+    let mut plan = GatewayPlan::new(single.home.endpoints());
+    plan.node = "later".to_owned();
+    let file = single.home.dir().join("snapshot.db").display().to_string();
+    for gateway in [&single.gateway.gateway, &Gateway::start(&plan).await?] {
+        let error = refusal(gateway, &["snapshot", "save", &file])?;
         ensure!(error.is_some_and(|error| error.contains("gateway.etcd.operators")));
     }
     Ok(())

@@ -7,6 +7,11 @@ use crate::{format::ACL_PREFIXES, keys};
 /// The keys that turn the ACLs on and close the bootstrap. Without them a stranger has more access, not less.
 const LOCKS: [&[u8]; 2] = [b"settings", b"bootstrap"];
 
+/// Exists once a client has written or deleted data that needs a token. etcd's history and snapshots outlast the data.
+///
+/// It is under the ACLs' prefix, where an undo leaves it alone and earlier releases ignore it.
+pub(crate) const PROTECTED: &str = "meridian/v1/catalog/acl/protected";
+
 /// Limits the search for deleted keys. Any result of it is enough.
 const VISITS_MAX: usize = 16;
 
@@ -34,7 +39,12 @@ pub fn has_tokens(keys: &SharedKeyspace) -> bool {
     has_any(keys, "token/") || has_any(keys, "unconfirmed/")
 }
 
-/// Whether a key exists under `prefix`, or the replica's history has one. etcd's history and snapshots keep deleted values.
+/// Whether a client of any gateway has ever changed a key that [`Caller::protects`](crate::store::Caller::protects).
+pub fn was_protected(keys: &SharedKeyspace) -> bool {
+    keys.read(|keys| keys.get(PROTECTED.as_bytes()).is_some())
+}
+
+/// Whether a key exists under `prefix`, or the replica's history has one. That covers what was stored before tokens were needed.
 pub fn is_or_was_used(keys: &SharedKeyspace, prefix: &[u8]) -> bool {
     let range = KeyRange::prefix(prefix);
     keys::count(keys, prefix) > 0
@@ -53,12 +63,13 @@ pub fn is_enforced(keys: &SharedKeyspace) -> bool {
 ///
 /// The ACLs stay on, and the bootstrap stays closed, if that is so in either state.
 pub fn keep_newest(restored: &mut Vec<Record>, newest: &[Record]) -> bool {
-    let newest: Vec<&Record> = (newest.iter())
-        .filter(|record| contains(record.key()))
-        .collect();
+    // A restored cluster has no history, so the marker goes back with the data.
+    let is_rule = |record: &Record| contains(record.key()) && record.key() != PROTECTED.as_bytes();
+    let newest: Vec<&Record> = newest.iter().filter(|record| is_rule(record)).collect();
     let is_missing = |lock: &[u8]| !newest.iter().any(|new| name_of(new.key()) == Some(lock));
     let is_replaced = |record: &mut Record| {
-        name_of(record.key()).is_some_and(|name| !(LOCKS.contains(&name) && is_missing(name)))
+        let is_kept = |name: &[u8]| LOCKS.contains(&name) && is_missing(name);
+        is_rule(record) && !name_of(record.key()).is_some_and(is_kept)
     };
     let mut old: Vec<Record> = restored.extract_if(.., is_replaced).collect();
     old.sort_by(|a, b| a.key().cmp(b.key()));
@@ -126,6 +137,9 @@ mod tests {
                 "catalog/acl/bootstrap catalog/acl/token/b consul/kv/key",
                 true,
             ),
+            // The marker is no rule.
+            ("", "catalog/acl/protected", "", false),
+            ("catalog/acl/protected", "", "catalog/acl/protected", false),
             (
                 "catalog/acl/token/a catalog/acl/token/b",
                 "catalog/acl/token/a catalog/acl/token/b",

@@ -325,6 +325,11 @@ impl Draft {
         pending.max(stored).max(removed).unwrap_or_default()
     }
 
+    /// Returns the keys that it puts or deletes.
+    pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
+        self.writes.keys().map(Vec::as_slice)
+    }
+
     /// Drops the writes and keeps the guards.
     pub fn discard_writes(&mut self) {
         self.writes.clear();

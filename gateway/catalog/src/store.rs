@@ -9,9 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use meridian_advice::Advice;
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View, quota::Reservation};
-use meridian_home::{Durability, Outcome, cluster::WriteOp};
+use meridian_home::{
+    Durability, Outcome,
+    cluster::{Guard, WriteOp},
+};
 use meridian_keyspace::{LeaseId, Revision};
 use meridian_runtime::{Backoff, limits};
 use parking_lot::Mutex;
@@ -22,6 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    access,
     catalog::{Catalog, CatalogIndex, RecordChange, RegionIndex, Topic},
     config::CatalogConfig,
     draft::Draft,
@@ -85,6 +90,11 @@ pub trait Caller: Sync {
     /// Where its writes must be stored before they are acknowledged.
     fn durability(&self) -> Durability {
         Durability::default()
+    }
+
+    /// Whether its protocol gives the value of an etcd key only to clients with a token.
+    fn protects(&self, _key: &[u8]) -> bool {
+        false
     }
 }
 
@@ -488,7 +498,9 @@ impl Store {
                 metrics::count(metrics::WRITE_RETRIES);
                 backoff.pause().await;
             }
-            let mut draft = Draft::new(self.admit(level).await?.keyspace);
+            let keyspace = self.admit(level).await?.keyspace;
+            let was_protected = access::was_protected(&keyspace);
+            let mut draft = Draft::new(keyspace);
             let output = match plan(&mut draft) {
                 // The plan may have failed only because the replica is behind.
                 Err(_) if attempt == 0 => {
@@ -500,7 +512,14 @@ impl Store {
             ensure!(caller.is_authorized(), Error::Unauthorized);
             let takes_lock = draft.takes_lock;
             let takes_global_lock = draft.takes_global_lock;
+            let needs_marker = !was_protected && draft.written().any(|key| caller.protects(key));
             let (guards, mut ops) = draft.into_transaction(&self.catalog)?;
+            // The marker has a transaction of its own, because the client's may have all the operations that etcd allows.
+            if needs_marker {
+                tokio::time::timeout_at(deadline, self.mark_protected())
+                    .await
+                    .map_err(|_| Error::TimedOut)??;
+            }
             let has_writes = !ops.is_empty();
             // Without an operation, a member that lags as much as this replica would check the guards by itself, and
             // confirm a value that has been replaced. This key does not exist.
@@ -542,6 +561,22 @@ impl Store {
             }
         }
         Err(Error::Conflicts.into())
+    }
+
+    /// Stores [`access::PROTECTED`], unless it exists.
+    async fn mark_protected(&self) -> Result<()> {
+        let key = Bytes::from_static(access::PROTECTED.as_bytes());
+        let is_absent = Guard::ModifiedAt {
+            key: key.clone(),
+            revision: Revision::ZERO,
+        };
+        let put = WriteOp::Put {
+            key,
+            value: Bytes::new(),
+            lease: LeaseId::NONE,
+        };
+        self.engine.cluster().transact(&[is_absent], &[put]).await?;
+        Ok(())
     }
 
     /// Grants a lease, with the TTL rounded up to whole seconds.

@@ -17,6 +17,7 @@
 //! | `acl/token/ID`, `acl/policy/ID`, `acl/role/ID` | an ACL record |
 //! | `acl/name/HASH` | the id of the ACL record that owns a name or a secret |
 //! | `acl/settings`, `acl/bootstrap` | ACLs are enabled; they have been bootstrapped |
+//! | `acl/protected` | empty: a client has changed data that needs a token |
 
 pub(crate) use meridian_catalog::keys::*;
 
@@ -31,6 +32,14 @@ pub(crate) const GLOBAL_PREFIXES: &str = "meridian/v1/consul/global-prefixes";
 
 /// The default prefix of global KV entries.
 pub(crate) const KV_PREFIX: &str = "meridian/v1/consul/kv/";
+
+/// The prefix of the service instances.
+pub(crate) const SERVICES: &str = "meridian/v1/catalog/service/";
+
+/// The prefixes of the KV entries, and of the prepared queries, which can contain a token.
+pub(crate) fn private_prefixes(kv_prefix: &str) -> [&str; 3] {
+    [kv_prefix, DATACENTERS, "meridian/v1/catalog/query"]
+}
 
 /// The prefix of one datacenter's KV entries.
 pub(crate) fn entries(region: &str) -> Vec<u8> {

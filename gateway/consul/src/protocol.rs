@@ -32,7 +32,7 @@ use crate::{
     dns::{self, DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     frontend::serve,
     import,
-    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX},
+    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX, SERVICES, private_prefixes},
     metrics::METRICS,
     records::Records,
     regions::RegionsConfig,
@@ -132,11 +132,11 @@ impl Protocol for Consul {
         let needs_token = access::is_enforced(keys)
             || settings.is_some_and(|settings| settings.requires_token(conf.acl()));
         let global = settings.map_or(KV_PREFIX, |settings| &settings.kv_prefix);
-        // A prepared query can contain a token.
-        let queries = meridian_catalog::keys::path("query", &[]);
-        let prefixes = [global.as_bytes(), DATACENTERS.as_bytes(), &queries];
-        let is_used = |prefix| access::is_or_was_used(keys, prefix);
-        access::has_tokens(keys) || needs_token && prefixes.into_iter().any(is_used)
+        let is_used = |prefix: &str| access::is_or_was_used(keys, prefix.as_bytes());
+        let mut prefixes = private_prefixes(global).into_iter().chain([SERVICES]);
+        access::has_tokens(keys)
+            || access::was_protected(keys)
+            || needs_token && prefixes.any(is_used)
     }
 
     fn access_prefixes(&self, _restored: &[Record]) -> Vec<String> {

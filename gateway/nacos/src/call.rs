@@ -11,7 +11,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use meridian_catalog::{
-    CatalogHandle,
+    CatalogHandle, access,
     draft::Draft,
     error::Error as CatalogError,
     owners::Owners,
@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use crate::{
     error::{Error, Kind, Result, ensure},
     listeners::Listeners,
-    names::ServiceName,
+    names::{CONFIGS, ServiceName},
     settings::Settings,
 };
 
@@ -409,6 +409,11 @@ impl Caller for Call<'_> {
 
     fn is_authorized(&self) -> bool {
         self.may_write.load(Relaxed)
+    }
+
+    fn protects(&self, key: &[u8]) -> bool {
+        let replica = self.store.engine.replica();
+        key.starts_with(CONFIGS.as_bytes()) && replica.is_none_or(|keys| access::is_enforced(&keys))
     }
 }
 

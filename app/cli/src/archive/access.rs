@@ -39,7 +39,7 @@ pub(super) async fn keep_archived(
     let is_branch = branch.is_some();
     let mut differs = false;
     if let Some((auth_revision, users)) = plan.newest_users.take() {
-        differs = replace_users(plan, image, auth_revision, users);
+        differs = replace_users(plan, image, auth_revision, users)?;
     }
     if plan.revision < plan.last_revision || is_branch {
         let prefixes = prefixes(image);
@@ -125,7 +125,7 @@ pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Im
     let (auth_revision, users) = download(site).await?;
     if users != image.users {
         let auth_revision = image.auth_revision.max(auth_revision + AUTH_BUMP);
-        differs = replace_users(plan, image, auth_revision, users);
+        differs = replace_users(plan, image, auth_revision, users)?;
     }
     let records = read_keys(site, &prefixes(image), header.revision).await?;
     differs |= replace_rules(plan, image, &records);
@@ -158,24 +158,27 @@ fn prefixes(image: &Image) -> Vec<String> {
 }
 
 /// Returns whether the users have changed. Authentication stays on if the image has it on, because an intruder may have turned it off.
-fn replace_users(plan: &mut Plan, image: &mut Image, auth_revision: u64, mut users: Users) -> bool {
+fn replace_users(
+    plan: &mut Plan,
+    image: &mut Image,
+    auth_revision: u64,
+    mut users: Users,
+) -> Result<bool> {
     users.inventory.enabled |= image.users.inventory.enabled;
     let root = users.inventory.users.get("root");
-    if users.inventory.enabled && !root.is_some_and(|roles| roles.contains("root")) {
-        show_warning(
-            "the newest users have no root, which authentication needs. So the restore has the users and passwords of that \
-             revision. Delete those that you have removed since",
-        );
-        return false;
-    }
+    ensure!(
+        !users.inventory.enabled || root.is_some_and(|roles| roles.contains("root")),
+        "authentication was on at that revision, but the newest users have no root, which it needs. Add the user root with \
+         the role root, and wait until the archive has it. Otherwise add {OLD_USERS}"
+    );
     if users == image.users {
-        return false;
+        return Ok(false);
     }
     plan.users = users.inventory.users.len();
     plan.lacks_users = false;
     image.auth_revision = auth_revision;
     image.users = users;
-    true
+    Ok(true)
 }
 
 /// Returns whether any rule differed.
@@ -213,23 +216,30 @@ mod tests {
         users
     }
 
+    fn image(users: Users) -> Image {
+        Image {
+            revision: Revision::new(1),
+            records: Vec::new(),
+            leases: Vec::new(),
+            auth_revision: 1,
+            users,
+        }
+    }
+
     #[test]
     fn deleted_user_stays_deleted_and_authentication_stays_on() {
         for (was_on, is_on) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut image = Image {
-                revision: Revision::new(1),
-                records: Vec::new(),
-                leases: Vec::new(),
-                auth_revision: 1,
-                users: users(was_on, &["root", "bob"]),
-            };
-            assert!(replace_users(
-                &mut Plan::default(),
-                &mut image,
-                2,
-                users(is_on, &["root"])
-            ));
+            let mut image = image(users(was_on, &["root", "bob"]));
+            let newest = users(is_on, &["root"]);
+            assert!(replace_users(&mut Plan::default(), &mut image, 2, newest).unwrap());
             assert_eq!(image.users, users(was_on || is_on, &["root"]));
         }
+    }
+
+    #[test]
+    fn deleted_root_returns_only_on_request() {
+        let mut image = image(users(true, &["root", "bob"]));
+        let result = replace_users(&mut Plan::default(), &mut image, 2, users(false, &[]));
+        assert!(result.unwrap_err().to_string().contains("--old-users"));
     }
 }

@@ -19,6 +19,8 @@ use crate::{
     decode::{self, Mode},
     error::{ApiError, Result, api_error, ensure},
     filter::{Filter, schema::Schema},
+    keys::private_prefixes,
+    logins::are_enabled,
     model::or_default,
     nodes::Agent,
     store::{Caller, Store},
@@ -62,6 +64,13 @@ impl Caller for ApiRequest {
         header
             .and_then(|value| durability::parse(value.as_bytes()))
             .unwrap_or_default()
+    }
+
+    fn protects(&self, key: &[u8]) -> bool {
+        let table = &self.settings.table;
+        let prefixes = private_prefixes(&table.kv_prefix);
+        (!table.tokens.is_empty() || are_enabled(&self.store))
+            && (prefixes.iter()).any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 }
 
