@@ -7,6 +7,7 @@ mod auth;
 mod blocking;
 mod checks;
 mod compatibility;
+mod contention;
 mod cut;
 mod dns;
 mod fields;

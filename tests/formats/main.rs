@@ -51,7 +51,7 @@ macro_rules! samples {
     };
 }
 
-samples!(format_1 = 1, format_2 = 2);
+samples!(format_1 = 1, format_2 = 2, format_3 = 3);
 
 const NEWEST: u8 = FORMATS[FORMATS.len() - 1];
 

@@ -1,6 +1,7 @@
 //! The versions of a config outlast etcd's compaction, within their bounds.
 
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
 use meridian_tests::{expect::same, gateway::run_cli, request, wait::poll};
 
 use crate::fixture::Single;
@@ -36,6 +37,27 @@ async fn expect_content(single: &Single, name: &str, expected: &str) -> Result<(
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn concurrent_publications_are_all_stored() -> Result<()> {
+    let single = Single::start("").await?;
+    let contents: Vec<_> = (0..40).map(|number| format!("content-{number}")).collect();
+    try_join_all(
+        contents
+            .iter()
+            .map(|content| publish(&single, "app", content)),
+    )
+    .await?;
+    let home = single.home.connect(0)?;
+    let stored = home
+        .range(request::get("meridian/v1/nacos/config/public/G/app"))
+        .await?;
+    same(
+        "the writes",
+        stored.kvs.first().map(|config| config.version),
+        Some(40),
+    )
 }
 
 #[tokio::test]

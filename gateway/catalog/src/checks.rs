@@ -205,9 +205,8 @@ fn evaluate_alias(region: &RegionIndex, alias: &CheckRecord) -> (Status, String)
         return (Status::Critical, "No such node or service.".to_owned());
     }
     let checks = entry
-        .checks()
-        .filter(|check| is_other_node || check.record.check_id != alias.check_id)
-        .filter(|check| check.applies_to(service));
+        .checks_for(service)
+        .filter(|check| is_other_node || check.record.check_id != alias.check_id);
     match checks
         .map(|check| &check.record)
         .max_by_key(|record| record.status)

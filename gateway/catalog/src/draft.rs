@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use meridian_engine::quota::{Size, Write};
-use meridian_home::cluster::{Guard, WriteOp};
+use meridian_home::cluster::{Guard, ValueIs, WriteOp};
 use meridian_keyspace::{
     KeyRange, KeySpan, LeaseId, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
     txn::TXN_OPS_MAX,
@@ -27,11 +27,14 @@ use crate::{
 
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 4;
 
+/// A guard on a value repeats the new value, so larger ones keep the guard on the revision.
+const COMPARED_BYTES_MAX: usize = 4096;
+
 /// The reads and writes of one transaction.
 pub struct Draft {
     keyspace: Arc<SharedKeyspace>,
     /// Set in a regional draft.
-    catalog: Option<Arc<Catalog>>,
+    pub(crate) catalog: Option<Arc<Catalog>>,
     /// Whether it gives any lock a new holder.
     pub takes_lock: bool,
     /// Whether all datacenters share that lock.
@@ -49,10 +52,10 @@ pub struct Draft {
     has_failed_read: bool,
     /// The mod revision of each key that was read. Zero if it did not exist.
     read_keys: BTreeMap<Vec<u8>, Revision>,
-    read_ranges: Vec<Guard>,
+    other_guards: Vec<Guard>,
     /// `None` deletes the key.
     writes: BTreeMap<Vec<u8>, Option<(Bytes, LeaseId)>>,
-    /// Prefixes whose deletions in `writes` are sent as one range.
+    /// Prefixes that are deleted as one range, which includes their deletions in `writes`.
     deleted_prefixes: Vec<Vec<u8>>,
 }
 
@@ -117,7 +120,7 @@ impl Draft {
             is_snapshot: false,
             has_failed_read: false,
             read_keys: BTreeMap::new(),
-            read_ranges: Vec::new(),
+            other_guards: Vec::new(),
             writes: BTreeMap::new(),
             deleted_prefixes: Vec::new(),
         }
@@ -180,6 +183,15 @@ impl Draft {
 
     /// Reads all keys under a prefix. Any later put under it is a conflict.
     pub fn list(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
+        let (key, end) = prefix_range(prefix);
+        let revision = self.revision;
+        self.other_guards
+            .push(Guard::NotModifiedAfter { key, end, revision });
+        self.list_unguarded(prefix)
+    }
+
+    /// Like [`Self::list`], but the draft also commits if the keys have changed.
+    pub fn list_unguarded(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
         let written = self.writes.keys().filter(|key| key.starts_with(prefix));
         let mut found: BTreeMap<_, _> = written.map(|key| (key.clone(), None)).collect();
         let pending = self.catalog.as_ref().map(|catalog| {
@@ -197,10 +209,6 @@ impl Draft {
         for change in pending.into_iter().flatten() {
             found.insert(change.key.clone().into(), StoredValue::of_change(&change));
         }
-        let (key, end) = prefix_range(prefix);
-        let revision = self.revision;
-        self.read_ranges
-            .push(Guard::NotModifiedAfter { key, end, revision });
         let current = |(key, stored): (Vec<u8>, _)| {
             self.with_own_write(&key, stored).map(|value| (key, value))
         };
@@ -220,7 +228,29 @@ impl Draft {
         self.put(key, to_json(record));
     }
 
-    /// Writes a key and attaches it to a lease.
+    /// Lets the put of a key replace any other value that meets the `conditions` for the new value, so that such puts do not
+    /// conflict with each other. Does nothing unless the stored value meets them.
+    pub fn replace_any(&mut self, key: &[u8], conditions: impl FnOnce(&[u8]) -> Vec<ValueIs>) {
+        let (Some(Some((new, _))), Some(stored)) = (self.writes.get(key), self.stored(key)) else {
+            return;
+        };
+        let mut conditions = conditions(new);
+        // A put of the stored value must not change the key's index.
+        conditions.push(ValueIs::Not(new.clone()));
+        if new.len() <= COMPARED_BYTES_MAX
+            && conditions.iter().all(|is| is.holds_for(&stored.value))
+        {
+            self.read_keys.remove(key);
+            let key = Bytes::copy_from_slice(key);
+            let guard = |is| Guard::Value {
+                key: key.clone(),
+                is,
+            };
+            self.other_guards.extend(conditions.into_iter().map(guard));
+        }
+    }
+
+    /// Writes a key without reading it, and attaches it to a lease.
     pub fn put_leased(&mut self, key: Vec<u8>, value: Vec<u8>, lease: LeaseId) {
         // etcd rejects a put inside a range that the same transaction deletes.
         self.deleted_prefixes
@@ -241,6 +271,16 @@ impl Draft {
             self.writes.insert(key.to_vec(), None);
         }
         exists
+    }
+
+    /// Deletes a key without reading it.
+    pub fn delete_unread(&mut self, key: Vec<u8>) {
+        self.writes.insert(key, None);
+    }
+
+    /// Deletes whatever the home has under a prefix. The draft must neither read nor write there.
+    pub fn delete_all_unread(&mut self, prefix: Vec<u8>) {
+        self.deleted_prefixes.push(prefix);
     }
 
     /// Deletes all keys under a prefix. This takes one operation, unless the draft puts a key there afterwards.
@@ -325,9 +365,15 @@ impl Draft {
         pending.max(stored).max(removed).unwrap_or_default()
     }
 
-    /// Returns the keys that it puts or deletes.
+    /// Returns the keys and prefixes that it puts or deletes.
     pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
-        self.writes.keys().map(Vec::as_slice)
+        (self.writes.keys().chain(&self.deleted_prefixes)).map(Vec::as_slice)
+    }
+
+    /// Whether all of its reads have seen the same revision, which it then returns.
+    pub(crate) fn single_revision(&self) -> Option<Revision> {
+        (!self.has_failed_read && self.keyspace.revision() == self.revision)
+            .then_some(self.revision)
     }
 
     /// Drops the writes and keeps the guards.
@@ -375,8 +421,8 @@ impl Draft {
     /// Returns a guard for each read. If that exceeds etcd's limit, the keys that were read but did not exist
     /// are grouped by [`keys::component_and_kind`], and each group gets one range guard.
     fn guards(&self) -> Vec<Guard> {
-        let too_many = self.read_keys.len() + self.read_ranges.len() > TXN_OPS_MAX;
-        let mut guards = self.read_ranges.clone();
+        let too_many = self.read_keys.len() + self.other_guards.len() > TXN_OPS_MAX;
+        let mut guards = self.other_guards.clone();
         let mut missing = Vec::new();
         for (key, &revision) in &self.read_keys {
             let key = Bytes::copy_from_slice(key);

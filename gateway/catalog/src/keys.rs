@@ -18,12 +18,13 @@
 //! | `members/REGION` | the gateways that may end the region's sessions |
 //! | `acl/` | the tokens of all protocols that use the catalog. The extension defines and indexes them |
 //! | `acl/unconfirmed/SET.ID` | a token that works only once an operator has confirmed it |
+//! | `claim/ID` | the keys that a write has claimed, on a lease |
 //! | `format` | the [version](crate::format) of all these keys |
 
 use std::{borrow::Borrow, sync::Arc};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use meridian_keyspace::{KeyRange, RangeQuery, Record, SharedKeyspace, shared::Step};
+use meridian_keyspace::{KeyRange, LeaseId, RangeQuery, Record, SharedKeyspace, shared::Step};
 
 /// The prefix of the catalog's records.
 pub const PREFIX: &str = "meridian/v1/catalog/";
@@ -33,6 +34,8 @@ pub const ACL_PREFIX: &str = "meridian/v1/catalog/acl/";
 
 /// The prefix of the tokens that a migration has suspended.
 pub const UNCONFIRMED: &str = "meridian/v1/catalog/acl/unconfirmed/";
+
+pub(crate) const CLAIMS: &str = "meridian/v1/catalog/claim/";
 
 const REMOVED: &str = "meridian/v1/catalog/removed/";
 
@@ -104,7 +107,14 @@ pub(crate) fn is_own(key: &[u8]) -> bool {
     is_catalog_record(key)
         || matches!(
             kind(key),
-            b"removed" | b"query" | b"query-name" | b"heard" | b"region" | b"gateway" | b"members"
+            b"removed"
+                | b"query"
+                | b"query-name"
+                | b"heard"
+                | b"region"
+                | b"gateway"
+                | b"members"
+                | b"claim"
         )
 }
 
@@ -171,6 +181,10 @@ pub fn query_name(scope: Option<&str>, name: &str) -> Vec<u8> {
 /// The key of a region's RTTs.
 pub fn region(region: &str) -> Vec<u8> {
     path("region", &[region])
+}
+
+pub(crate) fn claim(lease: LeaseId) -> Vec<u8> {
+    format!("{CLAIMS}{:x}", lease.get()).into_bytes()
 }
 
 pub(crate) fn reporter(region: &str) -> Vec<u8> {

@@ -88,12 +88,17 @@ impl<'a> NodeRef<'a> {
 
     /// Deletes a service instance and its checks.
     pub fn delete_service(self, draft: &mut Draft, id: &str) {
-        for (key, stored) in draft.list(&self.check_key("")) {
-            if stored
-                .decode()
-                .is_some_and(|check: CheckRecord| check.service_id.eq_ignore_ascii_case(id))
-            {
-                draft.delete(&key);
+        let checks = match draft.catalog.clone() {
+            Some(catalog) => self.service_checks(draft, &catalog, id),
+            // Only the guard of a list notices a check that is added meanwhile.
+            None => {
+                let all = draft.list(&self.check_key("")).into_iter();
+                all.filter_map(|(_, stored)| stored.decode()).collect()
+            }
+        };
+        for check in checks {
+            if check.service_id.eq_ignore_ascii_case(id) {
+                draft.delete(&self.check_key(&check.check_id));
             }
         }
         draft.delete(&self.service_key(id));
@@ -120,11 +125,9 @@ impl<'a> NodeRef<'a> {
     ) -> Vec<CheckRecord> {
         let prefix = self.check_key("");
         let belongs = |check: &CheckRecord| check.service_id.eq_ignore_ascii_case(id);
-        let keys: BTreeSet<_> = catalog.read(|index| {
-            let checks = index.region(self.region).node(self.name).checks();
-            let shown = checks
-                .filter(|check| belongs(&check.record))
-                .map(|check| self.check_key(&check.record.check_id));
+        let mut keys: BTreeSet<_> = catalog.read(|index| {
+            let checks = index.region(self.region).node(self.name).checks_of(id);
+            let shown = checks.map(|check| self.check_key(&check.record.check_id));
             let hidden = index
                 .pending
                 .hidden()
@@ -133,6 +136,12 @@ impl<'a> NodeRef<'a> {
                 .chain(hidden.filter(|key| key.starts_with(&prefix)).map(Vec::from))
                 .collect()
         });
+        keys.extend(
+            draft
+                .written()
+                .filter(|key| key.starts_with(&prefix))
+                .map(Vec::from),
+        );
         keys.iter()
             .filter_map(|key| draft.get_json(key))
             .filter(belongs)

@@ -1,5 +1,9 @@
 //! Access to the replica and the home, for all handlers and background tasks.
 
+mod claims;
+mod queues;
+mod write;
+
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
@@ -9,15 +13,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use meridian_advice::Advice;
 use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View, quota::Reservation};
-use meridian_home::{
-    Durability, Outcome,
-    cluster::{Guard, WriteOp},
-};
+use meridian_home::Durability;
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_runtime::{Backoff, limits};
+use meridian_runtime::limits;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, SetOnce},
@@ -26,21 +26,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access,
     catalog::{Catalog, CatalogIndex, RecordChange, RegionIndex, Topic},
     config::CatalogConfig,
     draft::Draft,
     error::{Error, Result, ensure},
-    keys, metrics,
+    keys,
     presence::{Gateways, Heartbeat, Presence},
     regions::Regions,
     registration::NodeRef,
     stamp::WriteKind,
 };
 
-const WRITE_ATTEMPTS_MAX: u32 = 24;
-
-/// Maximum time for all attempts of a write.
+/// Maximum time for all attempts of a write, from the start of its turn.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time to wait for the replica to catch up, if the request can proceed anyway.
@@ -154,6 +151,7 @@ pub struct Store {
     last_timeout: Mutex<Option<Instant>>,
     /// Held while a regional write reads and changes the catalog.
     planning: Mutex<()>,
+    queues: queues::Queues,
     /// Why the keys of an older format cannot be moved.
     pub(crate) migration_problem: Mutex<Option<String>>,
 }
@@ -189,6 +187,7 @@ impl Store {
             last_cut_off: Mutex::default(),
             last_timeout: Mutex::default(),
             planning: Mutex::default(),
+            queues: queues::Queues::default(),
             migration_problem: Mutex::default(),
         })
     }
@@ -470,112 +469,6 @@ impl Store {
             has_room || changes.iter().all(|change| change.value.is_none()),
             Error::TooManyPending
         );
-        Ok(())
-    }
-
-    /// Runs `plan` on a draft and commits the draft at the home. Retries after a conflict, but never after an
-    /// unknown outcome. Then waits briefly for the replica, so that clients read their own writes.
-    pub async fn write<T, C: Caller>(
-        &self,
-        caller: &C,
-        plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
-    ) -> Result<T, C::Error> {
-        Ok(self.write_with_revision(caller, plan).await?.0)
-    }
-
-    /// Like [`Self::write`], and also returns the revision.
-    pub async fn write_with_revision<T, C: Caller>(
-        &self,
-        caller: &C,
-        mut plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
-    ) -> Result<(T, u64), C::Error> {
-        let deadline = tokio::time::Instant::now() + WRITE_TIMEOUT;
-        let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
-        let mut level = Level::Serializable;
-        let cluster = self.engine.cluster().with_durability(caller.durability());
-        for attempt in 0..WRITE_ATTEMPTS_MAX {
-            if attempt > 0 {
-                metrics::count(metrics::WRITE_RETRIES);
-                backoff.pause().await;
-            }
-            let keyspace = self.admit(level).await?.keyspace;
-            let was_protected = access::was_protected(&keyspace);
-            let mut draft = Draft::new(keyspace);
-            let output = match plan(&mut draft) {
-                // The plan may have failed only because the replica is behind.
-                Err(_) if attempt == 0 => {
-                    level = Level::Linearizable;
-                    continue;
-                }
-                result => result?,
-            };
-            ensure!(caller.is_authorized(), Error::Unauthorized);
-            let takes_lock = draft.takes_lock;
-            let takes_global_lock = draft.takes_global_lock;
-            let needs_marker = !was_protected && draft.written().any(|key| caller.protects(key));
-            let (guards, mut ops) = draft.into_transaction(&self.catalog)?;
-            // The marker has a transaction of its own, because the client's may have all the operations that etcd allows.
-            if needs_marker {
-                tokio::time::timeout_at(deadline, self.mark_protected())
-                    .await
-                    .map_err(|_| Error::TimedOut)??;
-            }
-            let has_writes = !ops.is_empty();
-            // Without an operation, a member that lags as much as this replica would check the guards by itself, and
-            // confirm a value that has been replaced. This key does not exist.
-            if !has_writes {
-                ops.push(WriteOp::Delete {
-                    key: keys::PREFIX.into(),
-                });
-            }
-            let sent = Instant::now();
-            if takes_global_lock {
-                ensure!(!self.is_cut_off(), Error::CutOff);
-                self.unknown_grants.lock().push(sent);
-            }
-            let commit = cluster.transact(&guards, &ops);
-            let response = tokio::time::timeout_at(deadline, commit)
-                .await
-                .map_err(|_| Error::TimedOut)?;
-            if let Ok(response) = &response
-                && response.succeeded
-                && takes_lock
-            {
-                self.last_grant
-                    .fetch_max(response.header.revision.get() as u64, SeqCst);
-            }
-            if takes_global_lock
-                && !response
-                    .as_ref()
-                    .is_err_and(|error| error.outcome == Outcome::Unknown)
-            {
-                self.unknown_grants.lock().retain(|at| *at != sent);
-            }
-            let response = response.map_err(Error::from)?;
-            level = Level::Session(response.header.revision);
-            if response.succeeded {
-                if has_writes {
-                    let _ = timeout(CATCH_UP_TIMEOUT, self.admit(level)).await;
-                }
-                return Ok((output, response.header.revision.get() as u64));
-            }
-        }
-        Err(Error::Conflicts.into())
-    }
-
-    /// Stores [`access::PROTECTED`], unless it exists.
-    async fn mark_protected(&self) -> Result<()> {
-        let key = Bytes::from_static(access::PROTECTED.as_bytes());
-        let is_absent = Guard::ModifiedAt {
-            key: key.clone(),
-            revision: Revision::ZERO,
-        };
-        let put = WriteOp::Put {
-            key,
-            value: Bytes::new(),
-            lease: LeaseId::NONE,
-        };
-        self.engine.cluster().transact(&[is_absent], &[put]).await?;
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 //! | `global-prefixes` | the prefixes of the KV entries that all datacenters share |
 //! | `session/REGION/ID` | a session |
 //! | `alive/REGION/ID` | empty, on the session's lease |
-//! | `locks/REGION/ID` | a counter that increases with each lock that the session acquires |
+//! | `locks/REGION/ID` | written with each lock that the session acquires |
 //! | `delay/KEY` | empty, on a lease: the KV entry is in its lock delay |
 //! | `event/REGION/ID` | a user event, on a lease |
 //!

@@ -6,9 +6,15 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use meridian_home::cluster::ValueIs;
+
 use crate::keys;
 
 const HEADER_PREFIX: &[u8] = b"consul/1 ";
+
+/// Greater than every value with a header.
+const AFTER_HEADERS: &[u8] = b"consul/1!";
 
 /// Enough for two 20-digit numbers and a UUID.
 const HEADER_BYTES_MAX: usize = 160;
@@ -140,6 +146,22 @@ impl<'a> Entry<'a> {
     }
 }
 
+/// Returns conditions that only values with the lock and the lock index of `encoded` meet, which is all that a plain put keeps.
+pub(crate) fn with_same_lock(encoded: &[u8]) -> Vec<ValueIs> {
+    match Entry::parse_header(encoded) {
+        Some(entry) => {
+            let header = &encoded[..encoded.len() - entry.value.len()];
+            let end = [&header[..header.len() - 1], &[b'\n' + 1]].concat();
+            vec![
+                ValueIs::Above(Bytes::copy_from_slice(header)),
+                ValueIs::Below(end.into()),
+            ]
+        }
+        None if encoded < HEADER_PREFIX => vec![ValueIs::Below(HEADER_PREFIX.into())],
+        None => vec![ValueIs::Above(AFTER_HEADERS.into())],
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -180,6 +202,48 @@ mod tests {
             b"consul/1 flags=1\n",
         ] {
             assert_eq!(Entry::decode(odd).value, odd);
+        }
+    }
+
+    #[test]
+    fn plain_put_replaces_only_values_with_the_same_lock() {
+        let mut entries = Vec::new();
+        for (flags, lock_index, session) in [
+            (0, 0, ""),
+            (1, 0, ""),
+            (0, 1, ""),
+            (0, 1, "s"),
+            (0, 1, "s2"),
+            (0, 10, "s"),
+        ] {
+            for value in [
+                &b""[..],
+                b"1",
+                b"consul/1",
+                b"consul/1 ",
+                b"consul/1!",
+                b"{}",
+                b"\xff",
+            ] {
+                entries.push(Entry {
+                    flags,
+                    lock_index,
+                    session,
+                    value,
+                });
+            }
+        }
+        let replaces = |new: &Entry<'_>, old: &Entry<'_>| {
+            (with_same_lock(&new.encode()).iter()).all(|is| is.holds_for(&old.encode()))
+        };
+        for new in &entries {
+            for old in entries.iter().filter(|old| replaces(new, old)) {
+                assert_eq!((old.lock_index, old.session), (new.lock_index, new.session));
+            }
+            assert!(
+                replaces(new, new) || matches!(new.value, b"" | b"consul/1!"),
+                "{new:?}"
+            );
         }
     }
 

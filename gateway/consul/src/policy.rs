@@ -20,7 +20,7 @@ const UNNAMED: [(&str, Option<Resource>); 5] = [
     ("peering", None),
 ];
 
-/// Parses a policy. Like Consul, it ignores unknown resources and fields.
+/// Parses a policy. Like Consul, it ignores unknown resources and fields, but not one that denies something.
 pub(crate) fn parse(text: &str) -> Result<Rules, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!(
@@ -63,7 +63,12 @@ fn collect<'a>(
                 value.ok_or_else(|| format!("Invalid {word} policy: write {word} = \"read\""))?;
             unnamed.insert(word, value);
         } else if named.is_none() && !path.is_empty() {
-            // Unknown.
+            if denies(block) {
+                return Err(format!(
+                    "Invalid policy: {word:?} is no resource, so its deny would have no effect. Correct the name, or move its \
+                     rules to the top level"
+                ));
+            }
         } else if value(block).is_some() || path.len() > 2 {
             return Err(format!(
                 "Invalid {word} policy: write {word} \"NAME\" {{ policy = \"read\" }}"
@@ -95,6 +100,11 @@ fn collect<'a>(
     Ok(())
 }
 
+fn denies(block: &Block) -> bool {
+    value(block).is_some_and(|value| value.eq_ignore_ascii_case("deny"))
+        || block.body().blocks().any(denies)
+}
+
 fn access(word: &str, allows_list: bool) -> Option<Access> {
     match word.to_lowercase().as_str() {
         "read" => Some(Access::Read),
@@ -115,6 +125,22 @@ mod tests {
         assert!(error(&"a {".repeat(50_000)).contains("nested too deeply"));
         assert!(error(&" ".repeat(TEXT_BYTES_MAX + 1)).contains("split the policy"));
         assert!(error("acl = \"read\"\n\nkey \"a {").starts_with("line 3:"));
+    }
+
+    #[test]
+    fn deny_is_applied_or_refused() {
+        for unknown in [
+            r#"key_prefx "a" { policy = "deny" }"#,
+            r#"namespace "default" { key_prefix "a" { policy = "deny" } }"#,
+            r#"{"key_prefx": {"a": {"policy": "deny"}}}"#,
+            r#"operatr = "deny""#,
+        ] {
+            assert!(
+                parse(unknown).unwrap_err().contains("no resource"),
+                "{unknown}"
+            );
+            assert!(parse(&unknown.replace("deny", "read")).is_ok(), "{unknown}");
+        }
     }
 
     proptest::proptest! {

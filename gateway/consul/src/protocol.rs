@@ -32,7 +32,7 @@ use crate::{
     dns::{self, DnsPorts, Resolvers, TlsPort, Ttls, Zone, ZoneConfig},
     frontend::serve,
     import,
-    keys::{ACL_PREFIX, DATACENTERS, KV_PREFIX, OWN_PREFIX, PREFIX, SERVICES, private_prefixes},
+    keys::{ACL_PREFIX, KV_PREFIX, OWN_PREFIX, PREFIX, SERVICES, private_prefixes},
     metrics::METRICS,
     records::Records,
     regions::RegionsConfig,

@@ -107,12 +107,11 @@ pub(crate) fn find_live(
     }
 }
 
-/// Increments a session's lock counter for a new lock or query. A concurrent attempt to end the session
-/// then conflicts and retries, so it also removes the new lock or query.
+/// Writes a session's `locks` key for a new lock or query. A concurrent attempt to end the session then conflicts and
+/// retries, so it also removes the new lock or query. The key is not read, so new locks do not conflict with each other.
 pub(crate) fn count_lock(draft: &mut Draft, session: &Session) {
     let key = keys::locks(&session.region, &session.record.id);
-    let count: u64 = draft.get_json(&key).unwrap_or(0);
-    draft.put_json(key, &count.wrapping_add(1));
+    draft.put_leased(key, b"1".to_vec(), LeaseId::NONE);
 }
 
 /// Renews a session. Returns false if it has expired.
@@ -261,7 +260,7 @@ fn end_batch(
     let Some(stored) = draft.get(&session_key) else {
         return Ok(true);
     };
-    // The locks are read from the catalog, so it must be at least as new as the lock counter.
+    // The locks are read from the catalog, so it must be at least as new as the `locks` key.
     let last_lock = draft.get(&locks_key).unwrap_or_default().indexes.modify;
     let (locked, queries) = store.catalog.read(|index| {
         ensure!(

@@ -26,10 +26,9 @@ pub(super) async fn keep_archived(
     plan: &mut Plan,
     image: &mut Image,
 ) -> Result<()> {
-    // One object has no more than the second that any restore may lack.
     ensure!(
-        plan.unreadable_end <= 1,
-        "the archive's {} newest objects are damaged or were written with another key, so its newest users, tokens and ACLs \
+        plan.unreadable_end == 0,
+        "the archive's newest objects ({}) are damaged or were written with another key, so its newest users, tokens and ACLs \
          are unknown. Use the newest key. If you have no other, add {OLD_USERS}",
         plan.unreadable_end
     );

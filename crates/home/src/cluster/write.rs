@@ -311,6 +311,35 @@ pub enum Guard {
         /// The revision.
         revision: Revision,
     },
+    /// The key exists, and its value meets a condition.
+    Value {
+        /// The key.
+        key: Bytes,
+        /// The condition.
+        is: ValueIs,
+    },
+}
+
+/// A condition on a value, in the order of bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ValueIs {
+    /// It is less than this one.
+    Below(Bytes),
+    /// It is greater than this one.
+    Above(Bytes),
+    /// It differs from this one.
+    Not(Bytes),
+}
+
+impl ValueIs {
+    /// Whether `value` meets the condition.
+    pub fn holds_for(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Below(bound) => value < &bound[..],
+            Self::Above(bound) => value > &bound[..],
+            Self::Not(other) => value != &other[..],
+        }
+    }
 }
 
 /// The result of [`Cluster::transact`].
@@ -359,6 +388,21 @@ fn compare(guard: &Guard) -> Compare {
             range_end: end.clone(),
             ..modified_at(key, revision.next())
         },
+        Guard::Value { key, is } => {
+            let (result, value) = match is {
+                ValueIs::Below(value) => (CompareResult::Less, value),
+                ValueIs::Above(value) => (CompareResult::Greater, value),
+                ValueIs::Not(value) => (CompareResult::NotEqual, value),
+            };
+            compare_value(key, result, value.clone())
+        }
+    }
+}
+
+fn compare_value(key: &Bytes, result: CompareResult, value: Bytes) -> Compare {
+    Compare {
+        result: result.into(),
+        ..equals(key, TargetUnion::Value(value))
     }
 }
 
@@ -433,10 +477,7 @@ fn compares(expect: &ExpectedKey) -> Vec<Compare> {
             .version
             .map(|version| equals(key, TargetUnion::Version(version))),
     );
-    let value_is = |result: CompareResult, value| Compare {
-        result: result.into(),
-        ..equals(key, TargetUnion::Value(value))
-    };
+    let value_is = |result, value| compare_value(key, result, value);
     match &expect.value {
         Some(value) if value.len() > COMPARED_BYTES_MAX => {
             let start = value.slice(..COMPARED_BYTES_MAX);

@@ -98,6 +98,8 @@ pub enum Topic {
     Settled,
     /// This gateway's contact with the home, and which regions are silent.
     Outage,
+    /// The claims of all gateways' writes.
+    Claims,
     /// The version of the stored keys, and the keys of older versions.
     Format,
 }

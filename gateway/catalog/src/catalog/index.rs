@@ -457,6 +457,7 @@ impl CatalogIndex {
                 insert_or_remove(&mut self.members, region, members);
                 Topic::Regions
             }
+            (b"claim", [_]) => Topic::Claims,
             (b"query-name", [_] | [_, _]) => return,
             _ if value.is_none() => return,
             _ => return self.reject(record, "the key is not part of the catalog's layout"),

@@ -63,6 +63,8 @@ pub struct NodeEntry {
     pub node: Option<Arc<Node>>,
     services: BTreeMap<Lowercase, Arc<Service>>,
     checks: BTreeMap<Lowercase, Arc<Check>>,
+    /// The service id and the id of each check. The service id of a node's own check is empty.
+    checks_by_service: BTreeSet<(Lowercase, Lowercase)>,
     index: ChangeIndex,
 }
 
@@ -87,13 +89,40 @@ impl NodeEntry {
         self.checks.get(&Lowercase::new(id))
     }
 
+    /// Returns the checks of one service instance, or for an empty id the node's own, ordered by id.
+    pub(crate) fn checks_of<'a>(
+        &'a self,
+        service_id: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Check>> {
+        let service = Lowercase::new(service_id);
+        let first = (service.clone(), Lowercase::new(""));
+        (self.checks_by_service.range(first..))
+            .take_while(move |(other, _)| *other == service)
+            .map(|(_, id)| &self.checks[id])
+            .filter(move |check| check.applies_to(service_id))
+    }
+
+    /// Returns the checks that affect the health of a service instance: the node's, then its own.
+    pub(crate) fn checks_for<'a>(
+        &'a self,
+        service_id: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Check>> {
+        let own = (!service_id.is_empty()).then(|| self.checks_of(service_id));
+        self.checks_of("").chain(own.into_iter().flatten())
+    }
+
+    /// Returns the check that it replaces.
+    fn set_check(&mut self, id: &Lowercase, check: Option<Arc<Check>>) -> Option<Arc<Check>> {
+        let place = |check: &Arc<Check>| (Lowercase::new(&check.record.service_id), id.clone());
+        if let Some(previous) = self.checks.get(id) {
+            self.checks_by_service.remove(&place(previous));
+        }
+        self.checks_by_service.extend(check.as_ref().map(place));
+        insert_or_remove(&mut self.checks, id, check)
+    }
+
     fn instance(&self, service: &Arc<Service>) -> Option<Arc<Instance>> {
-        let mut checks: Vec<_> = self
-            .checks()
-            .filter(|check| check.applies_to(&service.record.id))
-            .cloned()
-            .collect();
-        checks.sort_by_key(|check| !check.is_node_check());
+        let mut checks: Vec<_> = self.checks_for(&service.record.id).cloned().collect();
         let service = match checks
             .iter()
             .find_map(|check| check.record.overrides.as_ref())
@@ -282,7 +311,7 @@ impl RegionIndex {
         was_pending: bool,
     ) {
         let entry = self.nodes.entry(node.clone()).or_default();
-        let previous = insert_or_remove(&mut entry.checks, id, check.clone());
+        let previous = entry.set_check(id, check.clone());
         // Clients do not see which gateway runs a check, so a new runner alone changes no index.
         let visible = |check: &Arc<Check>| CheckRecord {
             runner: String::new(),

@@ -147,6 +147,22 @@ fn node_check_applies_to_all_instances_on_the_node() {
 }
 
 #[test]
+fn check_follows_its_service_id() {
+    let fixture = Fixture::new();
+    fixture.write(&web());
+    for (id, status) in [
+        ("WEB-1", Status::Critical),
+        ("web-10", Status::Passing),
+        ("", Status::Critical),
+        ("web", Status::Passing),
+    ] {
+        let check = json!({"Node":"n1","CheckID":"moving","ServiceID":id,"Status":"critical"});
+        fixture.write(&[(keys::check("us", "n1", "moving"), Some(check))]);
+        assert_eq!(fixture.statuses("web"), [status], "{id}");
+    }
+}
+
+#[test]
 fn changing_the_runner_leaves_indexes_unchanged() {
     let fixture = Fixture::new();
     let before = fixture.write(&web());

@@ -117,7 +117,7 @@ impl Home {
                 });
                 last <= *revision
             }
-            Guard::ModifiedSince { .. } => panic!("unexpected {guard:?}"),
+            Guard::ModifiedSince { .. } | Guard::Value { .. } => panic!("unexpected {guard:?}"),
         };
         let write = |op: &WriteOp| match op {
             WriteOp::Put { key, value, .. } => (key.to_vec(), Some(value.to_vec())),

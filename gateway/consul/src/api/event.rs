@@ -20,6 +20,9 @@ use crate::{
 const EVENTS_MAX: usize = 256;
 const PAYLOAD_BYTES_MAX: usize = 9000;
 
+/// Well below the operations that etcd allows in a transaction.
+const DELETIONS_MAX: usize = 64;
+
 const EVENT_TTL: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,10 +62,13 @@ pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
     };
     let lease = request.store.grant_lease(EVENT_TTL).await?;
     let plan = |draft: &mut Draft| {
-        let mut events = draft.list(&keys::event(&region, ""));
+        let mut events = draft.list_unguarded(&keys::event(&region, ""));
         events.sort_by_key(|(_, stored)| stored.indexes.create);
-        for (key, _) in events.iter().rev().skip(EVENTS_MAX - 1) {
-            draft.delete(key);
+        events.truncate(events.len().saturating_sub(EVENTS_MAX - 1));
+        // Concurrent events leave more than the limit. Each deletes its own choice of those, so that they keep up.
+        fastrand::shuffle(&mut events);
+        for (key, _) in events.into_iter().take(DELETIONS_MAX) {
+            draft.delete_unread(key);
         }
         draft.put_leased(keys::event(&region, &event.id), to_json(&event), lease);
         Ok(Response::json(&event))
@@ -86,6 +92,8 @@ pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
                 serde_json::from_slice(record.fields().value).map(|event| Event { time, ..event }),
             );
         });
+        events.sort_by_key(|event| event.time);
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
         let permissions = request.permissions();
         events.retain(|event| {
             request
@@ -93,7 +101,6 @@ pub(super) async fn list(request: &ApiRequest) -> Result<Response> {
                 .is_none_or(|name| event.name == name)
                 && permissions.shows(Resource::Event, &event.name)
         });
-        events.sort_by_key(|event| event.time);
         let index = events.last().map_or(0, |newest| index_of(&newest.id));
         if options.index == 0 || (index != 0 && index != options.index) || options.must_return() {
             return Ok(Response::json(&events).with_header("x-consul-index", index.max(1)));

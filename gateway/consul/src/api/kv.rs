@@ -11,7 +11,7 @@ use crate::{
     draft::{Draft, StoredValue},
     error::{Result, api_error, ensure},
     keys,
-    kv::Entry,
+    kv::{Entry, with_same_lock},
     model::Indexes,
     records::{Records, kv_layout},
     sessions,
@@ -249,12 +249,14 @@ pub(super) async fn put(request: &ApiRequest) -> Result<Response> {
     };
     request.check_size("kv_max_value_size")?;
     let region = request.region()?;
-    let succeeded = store
-        .write(request, |draft| {
-            put_entry((store, &region), draft, name, &request.body, flags, mode)
-        })
-        .await?;
-    Ok(Response::json(&succeeded))
+    let plan = |draft: &mut Draft| {
+        let succeeded = put_entry((store, &region), draft, name, &request.body, flags, mode)?;
+        if matches!(mode, PutMode::Set) {
+            draft.replace_any(&kv_layout(store, &region).key(name), with_same_lock);
+        }
+        Ok(Response::json(&succeeded))
+    };
+    store.write(request, plan).await
 }
 
 pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
@@ -277,9 +279,9 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<Response> {
             Some(index) => return Ok(delete_cas(draft, &key, index)),
             None if request.has("recurse") => layout
                 .ranges(&request.name)
-                .iter()
-                .for_each(|range| draft.delete_all(range)),
-            None => _ = draft.delete(&key),
+                .into_iter()
+                .for_each(|range| draft.delete_all_unread(range)),
+            None => draft.delete_unread(key.clone()),
         }
         Ok(true)
     };
