@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use crate::fixture::{TwoRegions, create_session};
 
-const WRITERS: usize = 40;
+const WRITERS: usize = 60;
 
-/// The first gateway is beside the home.
-async fn start() -> Result<(TwoRegions, [Consul; 3])> {
+/// The first gateway is beside the home, and the others are `round_trip_ms` away.
+async fn start(round_trip_ms: u64) -> Result<(TwoRegions, [Consul; 3])> {
     let regions = TwoRegions::start().await?;
-    (regions.wan).set(Conditions::half_of(Duration::from_millis(40)));
+    (regions.wan).set(Conditions::half_of(Duration::from_millis(round_trip_ms)));
     let gateways = [&regions.eu, &regions.us[0], &regions.us[1]].map(|gateway| gateway.consul);
     Ok((regions, gateways))
 }
@@ -56,7 +56,7 @@ async fn while_written<T>(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_without_a_condition_all_succeed() -> Result<()> {
-    let (_regions, gateways) = start().await?;
+    let (_regions, gateways) = start(100).await?;
     let write = async |number: usize| {
         let consul = gateways[number % 3];
         let value = format!("machine {number}");
@@ -86,7 +86,7 @@ async fn writes_without_a_condition_all_succeed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn far_writer_gets_its_turn() -> Result<()> {
-    let (_regions, [near, far, _]) = start().await?;
+    let (_regions, [near, far, _]) = start(300).await?;
     let writing = async {
         for _ in 0..3 {
             ensure!(put(far, "state?flags=0", "far").await?);
@@ -105,7 +105,7 @@ async fn far_writer_gets_its_turn() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_check_and_set_that_succeeds_is_counted() -> Result<()> {
-    let (_regions, gateways) = start().await?;
+    let (_regions, gateways) = start(20).await?;
     put(gateways[0], "counter?cas=0", "0").await?;
     let increment = async |number: usize| loop {
         let consul = gateways[number % 3];
@@ -128,7 +128,7 @@ async fn each_check_and_set_that_succeeds_is_counted() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_puts_keep_a_lock_that_their_replica_lacks() -> Result<()> {
-    let (_regions, [near, far, _]) = start().await?;
+    let (_regions, [near, far, _]) = start(40).await?;
     let session = create_session(near, &json!({})).await?;
     let locking = async {
         for count in 1..=5 {
@@ -149,7 +149,7 @@ async fn plain_puts_keep_a_lock_that_their_replica_lacks() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tree_is_deleted_while_it_grows() -> Result<()> {
-    let (_regions, [near, far, _]) = start().await?;
+    let (_regions, [near, far, _]) = start(300).await?;
     let deleting = async {
         // A transaction depends on the whole tree.
         let txn = json!([{"KV": {"Verb": "delete-tree", "Key": "junk/"}}]).to_string();
@@ -169,7 +169,7 @@ async fn tree_is_deleted_while_it_grows() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_session_takes_many_locks_at_once_and_loses_them_all() -> Result<()> {
-    let (_regions, gateways) = start().await?;
+    let (_regions, gateways) = start(300).await?;
     let session = create_session(gateways[0], &json!({"Behavior": "delete"})).await?;
     let acquire = async |number: usize| {
         put(
@@ -193,9 +193,9 @@ async fn one_session_takes_many_locks_at_once_and_loses_them_all() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_events_all_succeed_and_the_newest_remain() -> Result<()> {
-    let (_regions, gateways) = start().await?;
+    let (_regions, gateways) = start(300).await?;
     let fire = async |number: usize| gateways[number % 3].put("/v1/event/fire/a?dc=eu", "").await;
-    for _ in 0..7 {
+    for _ in 0..5 {
         try_join_all((0..WRITERS).map(fire)).await?;
     }
     let last: Value = serde_json::from_str(&fire(0).await?)?;

@@ -83,7 +83,8 @@ const WRITES: &[Write] = &[
             ),
             (
                 Effect::Refused,
-                r#"{"AuthMethod": "k8s", "Rules": "x", "expiration_ttl": "1h"}"#,
+                r#"{"AuthMethod": "k8s", "Rules": "x", "expiration_ttl": "1h", "Datacenter": "eu",
+                    "ServiceIdentities": [{"ServiceName": "a", "Datacenter": "eu"}]}"#,
             ),
             IDENTITIES,
             SCOPES,

@@ -10,6 +10,7 @@ use meridian_history::Point;
 use meridian_home::cluster::Cluster;
 use meridian_standby::bootstrap::Image;
 
+use self::access::ArchivedRules;
 use crate::command::{show_note, show_warning};
 
 /// Which state to restore.
@@ -37,7 +38,7 @@ impl Selection {
     }
 
     /// Shows the progress, and then what was chosen.
-    pub(crate) async fn read(&self, archive: &Archive) -> Result<(Plan, Image)> {
+    pub(crate) async fn read(&self, archive: &Archive) -> Result<(Plan, Image, ArchivedRules)> {
         let style = ProgressStyle::with_template(
             "reading the archive {wide_bar} {pos}/{len} objects, {eta} left",
         );
@@ -52,9 +53,11 @@ impl Selection {
         let restored = archive.restore(self.target(), self.branch, &progress).await;
         bar.finish_and_clear();
         let (mut plan, mut image) = restored?;
-        if !self.old_users {
-            access::keep_archived(archive, self.branch, &mut plan, &mut image).await?;
-        }
+        let archived = if self.old_users {
+            ArchivedRules::default()
+        } else {
+            access::keep_archived(archive, self.branch, &mut plan, &mut image).await?
+        };
         let is_enabled =
             (plan.newest_users.as_ref()).is_some_and(|(_, newest)| newest.inventory.enabled);
         if is_enabled && !image.users.inventory.enabled {
@@ -67,7 +70,7 @@ impl Selection {
             "{}\nrevision {} has {} keys, {} leases and {} users. It was made at {}",
             plan.contents, plan.revision, plan.keys, plan.leases, plan.users, plan.time
         ));
-        Ok((plan, image))
+        Ok((plan, image, archived))
     }
 
     /// Fails if the plan's settings and CAs may lack the revocation of a certificate.
@@ -82,13 +85,14 @@ impl Selection {
     pub(crate) async fn keep_present_access(
         &self,
         site: &Cluster,
+        archived: &ArchivedRules,
         plan: &mut Plan,
         image: &mut Image,
     ) -> Result<()> {
         if self.old_users {
             return Ok(());
         }
-        let kept = access::keep_present(site, plan, image).await;
+        let kept = access::keep_present(site, archived, plan, image).await;
         kept.context("cannot read the present users, tokens and ACLs from this site's etcd. Repeat the command")
     }
 }

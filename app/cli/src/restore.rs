@@ -149,7 +149,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>, tasks: &TaskGroup) -> R
         );
     }
 
-    let (mut plan, mut image) = options.selection.read(&archive).await?;
+    let (mut plan, mut image, archived) = options.selection.read(&archive).await?;
     let revision = plan.revision;
     let new_revision = plan.new_revision;
     let own = conf.map(archive_owner).transpose()?.flatten();
@@ -184,7 +184,7 @@ async fn run(options: &Options, spec: Option<&NodeSpec>, tasks: &TaskGroup) -> R
         (_, Some(site), _) => {
             let selection = &options.selection;
             selection
-                .keep_present_access(&site.cluster, &mut plan, &mut image)
+                .keep_present_access(&site.cluster, &archived, &mut plan, &mut image)
                 .await?;
             site.restore(image).await?;
             text += &format!(

@@ -212,6 +212,15 @@ impl<'de> Deserializer<'de> for Decoder {
             match self.find_field(fields, &key) {
                 Some(_) if value.is_null() => {}
                 Some(field) => known[field] = value,
+                // Without this mistyped limit, a policy or an identity would apply in all datacenters.
+                None if key.eq_ignore_ascii_case("Datacenter")
+                    && fields.contains(&"Datacenters")
+                    && self.mode == Mode::Strict =>
+                {
+                    return Err(Error::custom(format!(
+                        "json: unknown field {key:?}; write \"Datacenters\", with a list"
+                    )));
+                }
                 None if fields.contains(&EMBEDDED) => known[EMBEDDED][key] = value,
                 None if self.find_field(&SCOPE_FIELDS, &key).is_some()
                     && !value.as_str().is_none_or(is_default_scope) =>

@@ -109,10 +109,7 @@ pub async fn disable(store: &Store) -> Result<()> {
 
 /// Returns whether this gateway enforces the ACLs.
 pub fn are_enabled(store: &Store) -> bool {
-    store.catalog.read(|index| {
-        let records = Records::of(index);
-        records.acls.settings(&records.acl_config).is_some()
-    })
+    store.catalog.read(|index| Records::of(index).has_acls())
 }
 
 /// Keeps the settings at the home at least as strict as this gateway's, so that no other gateway serves without them.

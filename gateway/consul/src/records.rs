@@ -67,6 +67,11 @@ impl Records {
             .expect("this frontend has set the catalog up")
     }
 
+    /// Whether this gateway enforces the ACLs.
+    pub(crate) fn has_acls(&self) -> bool {
+        self.acls.settings(&self.acl_config).is_some()
+    }
+
     /// Finds a session of any region.
     pub(crate) fn session(&self, id: &str) -> Option<&Arc<Session>> {
         self.sessions.get(&Lowercase::new(id))

@@ -17,6 +17,10 @@ const SITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OLD_USERS: &str = "--old-users, which gives access back to all who had it at that revision";
 
+/// The keys with the access rules at the archive's end, unless that is the restored revision.
+#[derive(Default)]
+pub(crate) struct ArchivedRules(Option<(Revision, Vec<Record>)>);
+
 /// Takes the access rules from the newest revision that `archive` can restore.
 ///
 /// With a `branch`, the plan shows a history that the home has lost, and not the archive's end.
@@ -25,7 +29,7 @@ pub(super) async fn keep_archived(
     branch: Option<u64>,
     plan: &mut Plan,
     image: &mut Image,
-) -> Result<()> {
+) -> Result<ArchivedRules> {
     ensure!(
         plan.unreadable_end == 0,
         "the archive's newest objects ({}) are damaged or were written with another key, so its newest users, tokens and ACLs \
@@ -36,6 +40,7 @@ pub(super) async fn keep_archived(
         return Err(lost_newest("users", plan));
     }
     let is_branch = branch.is_some();
+    let mut archived = None;
     let mut differs = false;
     if let Some((auth_revision, users)) = plan.newest_users.take() {
         differs = replace_users(plan, image, auth_revision, users)?;
@@ -54,10 +59,11 @@ pub(super) async fn keep_archived(
         if revision >= plan.revision || is_branch {
             differs |= keep_deleted(archive, branch, plan, image, &records).await?;
             differs |= replace_rules(plan, image, &records);
+            archived = Some((Revision::new(revision), records));
         }
     }
     show_kept(differs);
-    Ok(())
+    Ok(ArchivedRules(archived))
 }
 
 /// Returns the error for an archive without the newest state of `what`.
@@ -103,17 +109,56 @@ async fn keep_deleted(
             differs |= rules.keep_last(&mut image.records);
         }
     }
-    if closed > 0 {
-        plan.warnings.push(format!(
-            "the archive lacks the last ACLs of {closed} deleted nodes, so only the superuser can use them. Set their ACLs again"
-        ));
-    }
+    plan.warnings.extend(closed_warning(closed));
     Ok(differs)
+}
+
+/// Like [`keep_deleted`], for data that was deleted after the archive's end. Its last rules are unknown, as in any other gap.
+fn close_deleted_since(
+    archived: &ArchivedRules,
+    (revision, present): (Revision, &[Record]),
+    plan: &Plan,
+    image: &mut Image,
+) -> bool {
+    let mut differs = false;
+    let mut closed = 0;
+    for protocol in PROTOCOLS {
+        let restored = (Revision::new(plan.revision), &image.records[..]);
+        for mut rules in protocol.deleted_rules(restored, present) {
+            let prefix = rules.prefix().to_owned();
+            let own = |records: &[Record]| {
+                let own = records
+                    .iter()
+                    .filter(|record| record.key().starts_with(prefix.as_bytes()));
+                own.cloned().collect()
+            };
+            if let Some((revision, records)) = &archived.0 {
+                rules.resume(*revision, own(records), false);
+            }
+            closed += rules.resume(revision, own(present), true);
+            differs |= rules.keep_last(&mut image.records);
+        }
+    }
+    if let Some(warning) = closed_warning(closed) {
+        show_warning(&warning);
+    }
+    differs
+}
+
+fn closed_warning(closed: usize) -> Option<String> {
+    (closed > 0).then(|| {
+        format!("the archive lacks the last ACLs of {closed} deleted nodes, so only the superuser can use them. Set their ACLs again")
+    })
 }
 
 /// Takes the access rules from the `site`'s own etcd, if it responds and is not behind the archive. An archive that has
 /// stalled lacks the latest revocations.
-pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Image) -> Result<()> {
+pub(super) async fn keep_present(
+    site: &Cluster,
+    archived: &ArchivedRules,
+    plan: &mut Plan,
+    image: &mut Image,
+) -> Result<()> {
     let Ok(Ok(header)) = timeout(SITE_TIMEOUT, site.read_index()).await else {
         return Ok(());
     };
@@ -127,6 +172,7 @@ pub(super) async fn keep_present(site: &Cluster, plan: &mut Plan, image: &mut Im
         differs = replace_users(plan, image, auth_revision, users)?;
     }
     let records = read_keys(site, &prefixes(image), header.revision).await?;
+    differs |= close_deleted_since(archived, (header.revision, &records), plan, image);
     differs |= replace_rules(plan, image, &records);
     show_kept(differs);
     Ok(())

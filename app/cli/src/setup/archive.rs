@@ -148,7 +148,7 @@ impl Archives<'_> {
     }
 
     async fn read(&self, source: &Archive, id: u64) -> Result<Restored> {
-        let (plan, image) = self.selection.read(source).await?;
+        let (plan, image, _) = self.selection.read(source).await?;
         self.selection.check_installation(&plan)?;
         ensure!(
             !plan.lacks_users,

@@ -20,9 +20,9 @@ use crate::{
     error::{ApiError, Result, api_error, ensure},
     filter::{Filter, schema::Schema},
     keys::private_prefixes,
-    logins::are_enabled,
     model::or_default,
     nodes::Agent,
+    records::Records,
     store::{Caller, Store},
 };
 
@@ -69,7 +69,11 @@ impl Caller for ApiRequest {
     fn protects(&self, key: &[u8]) -> bool {
         let table = &self.settings.table;
         let prefixes = private_prefixes(&table.kv_prefix);
-        (!table.tokens.is_empty() || are_enabled(&self.store))
+        (!table.tokens.is_empty()
+            || self
+                .store
+                .catalog
+                .read(|index| Records::of(index).has_acls()))
             && (prefixes.iter()).any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 }
