@@ -8,5 +8,6 @@ mod monitoring;
 mod moves;
 mod programs;
 mod recipes;
+mod restore;
 mod sasl;
 mod sessions;
