@@ -83,8 +83,7 @@ const WRITES: &[Write] = &[
             ),
             (
                 Effect::Refused,
-                r#"{"AuthMethod": "k8s", "Rules": "x", "expiration_ttl": "1h", "Datacenter": "eu",
-                    "ServiceIdentities": [{"ServiceName": "a", "Datacenter": "eu"}]}"#,
+                r#"{"AuthMethod": "k8s", "Rules": "x", "expiration_ttl": "1h", "Datacenter": "eu"}"#,
             ),
             IDENTITIES,
             SCOPES,
@@ -230,6 +229,19 @@ async fn each_field_of_a_write_has_its_effect() -> Result<()> {
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn identity_with_a_mistyped_limit_is_refused() -> Result<()> {
+    let (_home, gateway) = start().await?;
+    let body = r#"{"ServiceIdentities": [{"ServiceName": "a", "Datacenter": "eu"}]}"#;
+    let response = send(gateway.consul, "PUT acl/token", TOKEN, body).await?;
+    let text = String::from_utf8_lossy(&response.body);
+    ensure!(
+        response.status != 200 && text.contains("Datacenters"),
+        "{text}"
+    );
     Ok(())
 }
 

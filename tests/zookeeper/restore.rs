@@ -28,12 +28,15 @@ async fn node_that_was_deleted_after_the_archives_end_returns_closed() -> Result
             .await?;
         anyhow::Ok(url)
     };
+    let key = hub.dir.join("archive.key").display().to_string();
     let wait_until_archived = async |url: &str| {
         let revision = hub.site_etcd()?.revision().await?.to_string();
         let command = [
             "restore",
             "--from",
             url,
+            "--key-file",
+            &key,
             "--to-revision",
             &revision,
             "--dry-run",
