@@ -1,6 +1,6 @@
 //! An undo or a restore gives nobody access back, unless the operator asks for that.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr};
+use std::{collections::BTreeSet, fs, net::SocketAddr, path::PathBuf};
 
 use anyhow::{Context, Result};
 use http::Method;
@@ -150,8 +150,24 @@ async fn restore_needs_old_users_if_the_log_after_its_revision_is_lost() -> Resu
     create(&mut ann, "/c", 0).await?;
     wait_until_archived(&home, admin, &url).await?;
     drop(all);
-    lost.iter().try_for_each(fs::remove_file)?;
     let restore = format!("restore --from {url} --to-revision {good} --dry-run");
+
+    // A single damaged object at the end can have a revocation too.
+    let number = |path: &PathBuf| path.to_str()?.rsplit('-').next()?.parse::<u64>().ok();
+    let next = objects()?
+        .iter()
+        .filter_map(number)
+        .max()
+        .context("no log")?
+        + 1;
+    let damaged = home
+        .dir()
+        .join(format!("archive/log/{next:012}-{next:012}"));
+    fs::write(&damaged, "")?;
+    run(admin, &restore, 1, "--old-users")?;
+    fs::remove_file(damaged)?;
+
+    lost.iter().try_for_each(fs::remove_file)?;
     run(admin, &restore, 1, "could undo a revocation")?;
     run(admin, &format!("{restore} --old-users"), 0, "")?;
     Ok(())
