@@ -23,8 +23,17 @@ use crate::{
     sample::Sample,
 };
 
-/// The texts and the names in these fields depend on timing. The last two are the values of whatever a failover loses.
-const TIMED_FIELDS: &[&str] = &[".Status", ".in_sync", ".RTTms", ".Order[]", ".old", ".new"];
+/// The texts and the names in these fields depend on timing. The last three are the values of whatever a failover loses, and
+/// the region of its author, which the archive has only if the home lived long enough.
+const TIMED_FIELDS: &[&str] = &[
+    ".Status",
+    ".in_sync",
+    ".RTTms",
+    ".Order[]",
+    ".old",
+    ".new",
+    ".stamps[][].region",
+];
 
 /// This file also lists the attempts that have failed, and a machine has it only if it has watched a move.
 const MOVES: &str = "moves.json";
