@@ -61,7 +61,8 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     let mut with_last_rules = Names::new();
     if !request.access && job.space.deletes_rules_with_items() {
         let edits = difference.iter_mut().map(|(edit, _)| edit).collect();
-        with_last_rules = keep_last_rules(job, edits, &ranges, (oldest, at)).await?;
+        with_last_rules =
+            keep_last_rules(job, edits, &ranges, (oldest, at), request.leased).await?;
     }
     let mut edits = Vec::new();
     let mut skipped = Vec::new();
@@ -153,6 +154,7 @@ async fn keep_last_rules(
     edits: Vec<&mut Edit>,
     ranges: &[KeyRange],
     (after, until): (Revision, Revision),
+    includes_owned: bool,
 ) -> Result<Names, Error> {
     let mut returning = BTreeMap::new();
     for edit in edits {
@@ -166,6 +168,10 @@ async fn keep_last_rules(
     if returning.is_empty() {
         return Ok(Names::new());
     }
+    // An item with an owner returns only on request.
+    let is_unowned = |item: &Item| !item.is_owned;
+    let needs_all_rules = includes_owned
+        || (returning.values()).any(|(_, edit)| edit.after.as_ref().is_some_and(is_unowned));
     let mut follow = |_, _, later: Edit| {
         if let Some((_, edit)) = returning.get_mut(&later.name) {
             let present = std::mem::replace(&mut edit.before, later.after.or(later.before));
@@ -176,6 +182,13 @@ async fn keep_last_rules(
     };
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
+    let reached = reached(&parts, after);
+    if reached < until && needs_all_rules {
+        return Err(Error::Other(format!(
+            "the history has a gap after revision {reached}, so the last ACLs of deleted or replaced nodes are unknown. Add \
+             --include-access, which gives access back to all who had it at that revision"
+        )));
+    }
     for range in ranges {
         job.walk(range, &parts, &mut follow).await?;
     }

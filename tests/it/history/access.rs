@@ -21,7 +21,7 @@ const NO_AUTH: i32 = -102;
 
 /// Returns the gateway, and the URL of its archive.
 async fn start_with_archive(home: &Cluster) -> Result<(Everything, String)> {
-    fs::create_dir(home.dir().join("archive"))?;
+    fs::create_dir_all(home.dir().join("archive"))?;
     let url = format!("file://{}/archive", home.dir().display());
     let mut plan = GatewayPlan::new(home.endpoints());
     for (key, value) in [("URL", &*url), ("ALLOW_UNENCRYPTED", "true")] {
@@ -126,6 +126,39 @@ async fn deleted_node_returns_with_its_last_acl() -> Result<()> {
         };
         same(flag, ann.call(read).await?.header.error, error)?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_was_deleted_in_a_gap_returns_only_with_include_access() -> Result<()> {
+    let home = Cluster::single(Release::newest()?).await?;
+    let (all, url) = start_with_archive(&home).await?;
+    create(&mut all.zookeeper("ann:secret").await?, "/a", 0).await?;
+    let good = wait_until_archived(&home, all.gateway.admin, &url).await?;
+    drop(all);
+
+    let unarchived = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
+    let delete = ClientRequest::Delete {
+        path: "/a".to_owned(),
+        version: -1,
+    };
+    let deleted = unarchived
+        .zookeeper("ann:secret")
+        .await?
+        .call(delete)
+        .await?;
+    same("the error", deleted.header.error, 0)?;
+    drop(unarchived);
+    let client = home.connect(0)?;
+    client.compact_at(client.write("later", "").await?).await?;
+
+    let (all, url) = start_with_archive(&home).await?;
+    let admin = all.gateway.admin;
+    all.zookeeper("ann:secret").await?;
+    wait_until_archived(&home, admin, &url).await?;
+    let undo = format!("undo --zookeeper /a --to-revision {good} --yes");
+    run(admin, &undo, 1, "has a gap")?;
+    run(admin, &format!("{undo} --include-access"), 0, "Changed 1")?;
     Ok(())
 }
 
