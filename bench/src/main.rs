@@ -7,6 +7,7 @@
 
 mod archive;
 mod check_perf;
+mod consul;
 mod delay;
 mod failover;
 mod gateway;
@@ -27,6 +28,7 @@ mod servers;
 mod storm;
 mod tls_cluster;
 mod workload;
+mod writes;
 mod zookeeper;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -79,6 +81,8 @@ enum Command {
     Zookeeper(zookeeper::Options),
     /// Compare the Nacos frontend with Nacos.
     Nacos(nacos::Options),
+    /// Compare the writes of Consul's, Nacos' and ZooKeeper's clients with those at the originals.
+    Writes(writes::Options),
     /// Measure how switchovers and failovers affect clients.
     Move(moves::Options),
     /// Compare synchronous mode and automatic failover with a stretched etcd cluster.
@@ -116,6 +120,7 @@ fn main() -> Result<()> {
         | Command::Query(_)
         | Command::Zookeeper(_)
         | Command::Nacos(_)
+        | Command::Writes(_)
         | Command::Hostile(_)
         | Command::CheckPerf
         | Command::Idle
@@ -167,6 +172,7 @@ async fn run(cli: &Cli) -> Result<()> {
         }
         Command::Hostile(options) => hostile::run(options, cli.quick, &launcher()?, report).await?,
         Command::Nacos(options) => nacos::run(options, cli.quick, &launcher()?, report).await?,
+        Command::Writes(options) => writes::run(options, cli.quick, &launcher()?, report).await,
         Command::CheckPerf => check_perf::run(&launcher()?, report).await?,
         Command::Idle => idle::run(cli.quick, &launcher()?, report).await?,
         Command::Storm => storm::run(cli.quick, &launcher()?, report).await?,

@@ -15,7 +15,7 @@ use crate::{
     load::Schedule,
     measure::{CpuTimer, median, resident_mib},
     report::{BenchReport, Goal},
-    servers::{Launcher, endpoints},
+    servers::Launcher,
 };
 
 /// Each client registers this many instances, and each service has as many.
@@ -33,8 +33,10 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 const A_THIRD: Goal = Goal::AtMostTimes(1.0 / 3.0, "nacos");
+const A_QUARTER: Goal = Goal::AtMostTimes(0.25, "nacos");
 
 #[derive(clap::Args)]
+#[group(id = "nacos-server")]
 pub(crate) struct Options {
     /// The HTTP address of an empty Nacos server on this machine, without authentication. Its port must not be
     /// 8848, which the gateway uses.
@@ -43,6 +45,22 @@ pub(crate) struct Options {
     /// Its process id.
     #[arg(long, requires = "nacos")]
     nacos_pid: Option<u32>,
+}
+
+impl Options {
+    /// Returns the address and the process id of the Nacos server.
+    pub(crate) fn server(&self) -> Option<(SocketAddr, u32)> {
+        self.nacos.zip(self.nacos_pid)
+    }
+}
+
+/// Returns the settings of a gateway at `nacos` for clients that all have one address.
+pub(crate) fn frontend(nacos: Nacos) -> String {
+    format!(
+        "{}[gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\nwatches = {{ per_client = 1048576, total = 1048576 }}\n\
+         streams = {{ per_client = 32768, total = 32768 }}\n",
+        nacos.settings()
+    )
 }
 
 /// The name, unit, goal and value of each measurement of one system.
@@ -72,20 +90,11 @@ pub(crate) async fn run(
     let ours = {
         let home = launcher.cluster(1, true).await?;
         let nacos = Nacos::free()?;
-        // All clients have one address.
-        let tables = format!(
-            "{}[gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\nwatches = {{ per_client = 1048576, total = 1048576 }}\n\
-             streams = {{ per_client = 32768, total = 32768 }}\n[gateway.etcd]\nlisten = '127.0.0.1:0'\n[home]\n{}",
-            nacos.settings(),
-            endpoints(home.addresses())
-        );
-        let gateway = launcher
-            .node(&launcher.configure("us", "gateway", &tables)?)
-            .await?;
+        let gateway = launcher.frontend(&home, &frontend(nacos)).await?;
         let pids: Vec<_> = [gateway.id()].into_iter().chain(home.pids()).collect();
         benchmark.measure(nacos, &pids).await?
     };
-    let theirs = match options.nacos.zip(options.nacos_pid) {
+    let theirs = match options.server() {
         Some((address, pid)) => benchmark.measure(Nacos::at(address), &[pid]).await?,
         None => Results::new(),
     };
@@ -163,11 +172,10 @@ impl Benchmark<'_> {
             self.notify(&mut clients, count, nacos, name, &mut results)
                 .await?;
         }
-        let quarter = Goal::AtMostTimes(0.25, "nacos");
         results.push((
             "resident memory".to_owned(),
             "MiB",
-            quarter,
+            A_QUARTER,
             resident_mib(pids[0])?,
         ));
         let all = pids
@@ -292,7 +300,11 @@ impl Benchmark<'_> {
             results.push((
                 format!("a change reaches {count} {audience}"),
                 "ms",
-                Goal::AtMost(100.0),
+                if audience == "subscribers" {
+                    A_QUARTER
+                } else {
+                    Goal::AtMost(100.0)
+                },
                 median(millis),
             ));
         }

@@ -4,26 +4,23 @@
 
 use std::{
     net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Command,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hickory_proto::{
     op::{Edns, Message, Query},
     rr::RecordType,
 };
-use http::{Request, Response};
-use meridian_runtime::http_client;
 use meridian_testkit::{ports, process::Process};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
 use crate::{
+    consul::{self, HttpClient},
     load::{Schedule, Throughput},
     measure::{CpuTimer, Latencies},
     report::{BenchReport, Goal},
@@ -88,10 +85,15 @@ pub(crate) async fn run(
         });
     }
     let remote_regions = agents.split_off(1);
-    match start_consul(launcher, &options.consul_bin).await {
-        Ok(consul) => {
+    match consul::start(launcher, &options.consul_bin, "-dev").await {
+        Ok((process, [http, dns])) => {
             report.version("consul", &options.consul_bin);
-            agents.push(consul);
+            agents.push(Agent {
+                name: "consul",
+                process,
+                http,
+                dns,
+            });
         }
         Err(error) => report.progress(format_args!(
             "skipping Consul (see --consul-bin): {error:#}"
@@ -204,22 +206,6 @@ pub(crate) async fn run(
         wake_ups,
         Goal::None,
     );
-    compare_writes(&agents, duration, report).await
-}
-
-/// `consul agent -dev` keeps its data only in memory, and the gateway's CPU time excludes etcd's. So there are no goals.
-async fn compare_writes(agents: &[Agent], duration: Duration, report: &BenchReport) -> Result<()> {
-    let mut samples = Vec::new();
-    for agent in agents {
-        samples.push((agent.name, agent.measure_puts(duration).await?));
-    }
-    let row = |metric, unit, value: fn(&Sample) -> f64| {
-        let values = samples.iter().map(|(name, sample)| (*name, value(sample)));
-        report.compare(format!("KV put, {metric}"), unit, values, Goal::None);
-    };
-    row("p99", "ms", |sample| sample.one_client.latency_ms.p99);
-    row("CPU", "µs", |sample| sample.cpu_us);
-    row("throughput", "/s", |sample| sample.all_clients.per_second);
     Ok(())
 }
 
@@ -230,19 +216,6 @@ impl Agent {
             let path = &paths[fastrand::usize(..paths.len())];
             let body = client.send("GET", path, "").await?.into_body();
             ensure!(body.len() > 150, "{path} returned no result: {body:?}");
-            Ok(())
-        })
-        .await
-    }
-
-    async fn measure_puts(&self, duration: Duration) -> Result<Sample> {
-        let clients = try_join_all((0..CLIENTS).map(|_| HttpClient::connect(self.http))).await?;
-        self.measure(clients, duration, async |client| {
-            let path = format!("/v1/kv/bench/k-{}", fastrand::usize(..KV_KEYS));
-            // An unchanged value would not be stored again.
-            let value = format!("{:0200}", fastrand::u64(..));
-            let body = client.send("PUT", &path, value).await?.into_body();
-            ensure!(body.starts_with(b"true"), "{path} returned {body:?}");
             Ok(())
         })
         .await
@@ -398,64 +371,4 @@ fn instance(region: &str, service: usize, n: usize) -> [Value; 2] {
             "Node": node, "CheckID": format!("service:{id}"), "Name": "alive", "Status": "passing",
             "ServiceID": id, "ServiceName": name}}}),
     ]
-}
-
-async fn start_consul(launcher: &Launcher, program: &Path) -> Result<Agent> {
-    let addresses @ [http, dns, ..] = ports::free::<5>()?;
-    let mut command = Command::new(program);
-    command
-        .args("agent -dev -bind 127.0.0.1 -datacenter us -grpc-port -1 -log-level warn".split(' '));
-    for (name, address) in ["http", "dns", "server", "serf-lan", "serf-wan"]
-        .iter()
-        .zip(addresses)
-    {
-        command.arg(format!("-{name}-port={}", address.port()));
-    }
-    let mut process = launcher.spawn("consul", &mut command)?;
-    process
-        .wait_ready(|| async {
-            HttpClient::connect(http)
-                .await?
-                .send("PUT", "/v1/kv/ready", "")
-                .await
-                .map(drop)
-        })
-        .await?;
-    Ok(Agent {
-        name: "consul",
-        process,
-        http,
-        dns,
-    })
-}
-
-/// A persistent HTTP/1.1 connection.
-struct HttpClient(http_client::HttpClient);
-
-impl HttpClient {
-    async fn connect(address: SocketAddr) -> Result<Self> {
-        Ok(Self(meridian_tests::plain_http::connect(address).await?))
-    }
-
-    /// Sends a request. Any status other than 200 is an error.
-    async fn send(
-        &mut self,
-        method: &str,
-        path: &str,
-        body: impl ToString,
-    ) -> Result<Response<Bytes>> {
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", "localhost");
-        let response = self.0.send(request.body(body.to_string().into())?).await?;
-        let (head, body) = response.into_parts();
-        let body = http_client::read_body(body, usize::MAX).await?;
-        ensure!(
-            head.status == 200,
-            "{method} {path} returned {}: {body:?}",
-            head.status
-        );
-        Ok(Response::from_parts(head, body))
-    }
 }

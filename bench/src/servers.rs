@@ -307,6 +307,13 @@ impl Launcher {
         })
     }
 
+    /// Starts a gateway that connects to `home` itself, and serves the protocol in `tables`.
+    pub(crate) async fn frontend(&self, home: &Cluster, tables: &str) -> Result<Process> {
+        let home = endpoints(home.addresses());
+        let tables = format!("{tables}[gateway.etcd]\nlisten = '127.0.0.1:0'\n[home]\n{home}");
+        self.node(&self.configure("us", "gateway", &tables)?).await
+    }
+
     /// Starts a gateway that connects to etcd itself.
     pub(crate) async fn direct_gateway(&self, home: SocketAddr) -> Result<Server> {
         self.gateway("us", &format!("[home]\n{}", endpoints([home])))

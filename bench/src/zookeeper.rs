@@ -1,53 +1,45 @@
 //! Compares the ZooKeeper frontend with a ZooKeeper server, and with an observer in another region.
 
+pub(crate) mod client;
+
 use std::{
     cell::{Cell, RefCell},
-    fs,
     net::SocketAddr,
-    process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use meridian_gateway_zookeeper::{
-    client::{Client, Response},
-    proto::{ANY_VERSION, Acl, ClientRequest, ConnectRequest, Error, NewNode, Operations},
+    client::Client,
+    proto::{ANY_VERSION, ClientRequest, Error},
 };
-use meridian_testkit::{
-    ports,
-    wait::{eventually, within},
-};
+use meridian_testkit::ports;
 use meridian_tests::installation::Installation;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::net::TcpStream;
 
+use self::client::{
+    CHILDREN, CLASS_PATH, PERSISTENT, call, connect_all, create, fill, frontend, get, new_session,
+    path, random_path, set, start,
+};
 use crate::{
     delay::DelayProxy,
     load::{Schedule, Throughput},
     measure::{CpuTimer, resident_mib},
     report::{BenchReport, Goal},
-    servers::{Cluster, HubWan, Launcher, Server, endpoints},
+    servers::{Cluster, HubWan, Launcher, Server},
 };
 
 const RTT: Duration = Duration::from_millis(80);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const IN_FLIGHT: usize = 64;
-const CONNECTS_IN_FLIGHT: usize = 500;
 const STEADY_CLIENTS: usize = 256;
 const CONTENDERS: usize = 100;
-const CHILDREN: usize = 1000;
-const VALUE: &[u8] = &[b'x'; 100];
-const PERSISTENT: i32 = 0;
 const EPHEMERAL_SEQUENTIAL: i32 = 3;
-
-/// The clients do not ping, so their sessions must outlast a section of the benchmark.
-const SESSION_TIMEOUT_MS: i32 = 600_000;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The Java class path of ZooKeeper.
-    #[arg(long, default_value = "/usr/share/java/zookeeper.jar")]
+    #[arg(long, default_value = CLASS_PATH)]
     class_path: String,
     /// Size of the tree, in thousands of nodes [default: 1000, or 10 with --quick].
     #[arg(long)]
@@ -317,53 +309,13 @@ impl Benchmark<'_> {
     async fn direct_gateway(&self, home: &Cluster) -> Result<Server> {
         self.report.progress("starting a gateway");
         let [address] = ports::free()?;
-        let tables = format!(
-            "{}[gateway.etcd]\nlisten = '127.0.0.1:0'\n[home]\n{}",
-            frontend(address),
-            endpoints(home.addresses())
-        );
-        let process = self
-            .launcher
-            .node(&self.launcher.configure("us", "gateway", &tables)?)
-            .await?;
+        let process = self.launcher.frontend(home, &frontend(address)).await?;
         Ok(Server { process, address })
     }
 
     async fn zookeeper(&self, id: u8, ensemble: &str) -> Result<Server> {
         self.report.progress("starting ZooKeeper");
-        let dir = self.launcher.new_dir("zookeeper")?;
-        let [address] = ports::free()?;
-        let settings = format!(
-            "dataDir={}\nclientPortAddress={}\nclientPort={}\nclientPortListenBacklog=1024\nmaxClientCnxns=0\n\
-             tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxSessionTimeout={SESSION_TIMEOUT_MS}\nadmin.enableServer=false\n{ensemble}\n",
-            dir.display(),
-            address.ip(),
-            address.port()
-        );
-        fs::write(dir.join("zoo.cfg"), settings)?;
-        fs::write(dir.join("myid"), id.to_string())?;
-        let mut java = Command::new("java");
-        // The heap limit is the default of zkServer.sh.
-        java.args([
-            "-Xmx1000m",
-            "-cp",
-            &self.options.class_path,
-            "org.apache.zookeeper.server.quorum.QuorumPeerMain",
-        ]);
-        let mut process = self
-            .launcher
-            .spawn("zookeeper", java.arg(dir.join("zoo.cfg")))?;
-        let is_serving = || async move {
-            within(
-                Duration::from_secs(2),
-                "a session",
-                connect(address, new_session()),
-            )
-            .await?
-            .map(drop)
-        };
-        process.wait_ready(is_serving).await?;
-        Ok(Server { process, address })
+        start(self.launcher, &self.options.class_path, id, ensemble).await
     }
 }
 
@@ -411,113 +363,4 @@ async fn contend(clients: &mut [Client], duration: Duration) -> Result<Throughpu
     Schedule::For(duration)
         .run_with(clients, acquire_and_release)
         .await
-}
-
-/// Creates each directory and its children with one multi.
-async fn fill(address: SocketAddr, directories: usize) -> Result<()> {
-    let create_directory = async |directory: usize| {
-        let children = (0..CHILDREN).map(|child| path(directory, child));
-        let paths = [format!("/d{directory:04}")].into_iter().chain(children);
-        let operations = Operations(paths.map(|path| create(path, PERSISTENT)).collect());
-        let mut client = connect(address, new_session()).await?;
-        // The read fails if the multi was rolled back.
-        for request in [
-            ClientRequest::Multi { operations },
-            get(path(directory, 0)),
-            ClientRequest::CloseSession,
-        ] {
-            call(&mut client, request).await?;
-        }
-        Ok(())
-    };
-    Schedule::Count(directories as u64)
-        .run(4, create_directory)
-        .await
-        .map(drop)
-}
-
-fn new_session() -> ConnectRequest {
-    ConnectRequest {
-        timeout_ms: SESSION_TIMEOUT_MS,
-        password: vec![0; 16].into(),
-        ..ConnectRequest::default()
-    }
-}
-
-async fn connect(address: SocketAddr, session: ConnectRequest) -> Result<Client> {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    let client = Client::connect(stream, session, false)
-        .await
-        .context("cannot open a session")?;
-    ensure!(client.session.timeout_ms > 0, "the session has expired");
-    Ok(client)
-}
-
-async fn connect_all(address: SocketAddr, sessions: Vec<ConnectRequest>) -> Result<Vec<Client>> {
-    let clients = RefCell::new(Vec::new());
-    let open = async |n: usize| {
-        // Retry, as real clients do: connections that were just closed may still count toward the server's limit.
-        let attempt = || connect(address, sessions[n].clone());
-        let client = eventually(CONNECT_TIMEOUT, "a session opens", attempt).await?;
-        clients.borrow_mut().push(client);
-        Ok(())
-    };
-    Schedule::Count(sessions.len() as u64)
-        .run(CONNECTS_IN_FLIGHT, open)
-        .await?;
-    Ok(clients.into_inner())
-}
-
-async fn call(client: &mut Client, request: ClientRequest) -> Result<Response> {
-    let opcode = request.tag();
-    let response = client
-        .call(request)
-        .await
-        .with_context(|| format!("operation {opcode} got no reply"))?;
-    ensure!(
-        response.header.error == 0,
-        "operation {opcode} failed with {}",
-        response.header.error
-    );
-    Ok(response)
-}
-
-fn path(directory: usize, child: usize) -> String {
-    format!("/d{directory:04}/n{child:04}")
-}
-
-fn random_path(directories: usize) -> String {
-    path(fastrand::usize(..directories), fastrand::usize(..CHILDREN))
-}
-
-fn create(path: String, flags: i32) -> ClientRequest {
-    ClientRequest::Create {
-        node: NewNode {
-            path,
-            data: Some(VALUE.into()),
-            acl: Acl::world(Acl::ALL),
-            flags,
-        },
-    }
-}
-
-fn get(path: String) -> ClientRequest {
-    ClientRequest::GetData { path, watch: false }
-}
-
-fn set(path: String) -> ClientRequest {
-    ClientRequest::SetData {
-        path,
-        data: Some(VALUE.into()),
-        version: ANY_VERSION,
-    }
-}
-
-/// Returns the settings of a gateway that serves ZooKeeper clients at `address`.
-fn frontend(address: SocketAddr) -> String {
-    format!(
-        "[gateway.zookeeper]\nlisten = '{address}'\nmax_session_timeout = '{SESSION_TIMEOUT_MS}ms'\n\
-         [gateway.limits]\nconnections = {{ per_client = 32768, total = 32768 }}\n"
-    )
 }

@@ -167,7 +167,7 @@ pub async fn run_client(registers: Arc<Registers>, client: u64) -> Result<Vec<(u
         let register = rng.u64(0..registers.keys);
         let at = usize::try_from(register)?;
         // The checker requires unique values.
-        let new = registers.tick() * 10 + client;
+        let new = registers.tick() * 1000 + client;
         let intent = match rng.u8(0..5) {
             0 | 1 => Action::Read(None),
             2 | 3 => Action::Swap {

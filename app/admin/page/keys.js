@@ -228,7 +228,7 @@ function listeners({ listener, last }) {
 function changes({ change: all }) {
   const items = all.reverse().map((change, index) => h("li",
     h("div.row",
-      h("strong", `Revision ${change.revision}`),
+      h("strong", `Revision ${writeName(change)}`),
       h("span", `${change.operation} `, viewLink("key", change.key)),
       h("small.muted", change.time ? date(Date.parse(change.time) / 1000) : "time unknown"),
       h("small.muted", describeAuthor(change.author ?? {})),
@@ -242,11 +242,21 @@ function changeDetails({ before, after }) {
   return h("small.muted", [before, after].map((value) => (value ? describeValue(value) : "absent")).join(" → "));
 }
 
-function undoButtons({ revision, after }, isNewest) {
+/**
+ * Names a change's write as an undo expects it. Several writes can share a revision.
+ * @param {{revision: number, write?: number}} change
+ * @returns {string}
+ */
+function writeName({ revision, write }) {
+  return write ? `${revision}.${write}` : `${revision}`;
+}
+
+function undoButtons(change, isNewest) {
+  const { revision, after } = change;
   const { key, prefix } = view;
   const offer = (label, undo) => link(label, () => planUndo({ key, prefix }, undo));
   return [
-    offer("Revert…", { revisions: `${revision}` }),
+    offer("Revert…", { revisions: writeName(change) }),
     prefix && offer("Return to before…", { to: `${revision - 1}` }),
     !prefix && after && !isNewest && offer("Roll back to this…", { to: `${revision}` }),
   ];

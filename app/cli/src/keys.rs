@@ -50,7 +50,7 @@ pub(crate) struct UndoOptions {
     /// Return to this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     to_revision: Option<i64>,
-    /// Revert only what these revisions changed: 7, or 7,10-12, or `last` for the latest change of the keys
+    /// Revert only what these revisions changed: 7, or 7,10-12, or 7.2 for one of its writes, or `last` for the latest change of the keys
     #[arg(long, value_name = "REVISIONS")]
     revision: Option<String>,
     /// Include keys with a lease or a lock. A key whose lease has ended returns without one
@@ -145,7 +145,7 @@ impl Target {
     }
 
     /// Returns the revision of the latest change to the keys of `request`.
-    async fn last_revision(&self, request: &HistoryRequest) -> Result<i64> {
+    async fn last_revision(&self, request: &HistoryRequest) -> Result<String> {
         let request = HistoryRequest {
             command: Command::History {
                 since: None,
@@ -158,7 +158,7 @@ impl Target {
         let mut revision = None;
         let mut each = |text: &str| {
             match parse_line(text)? {
-                Line::Change(change) => revision = change.revision,
+                Line::Change(change) => revision = change.write_name(),
                 Line::Failed { why } => bail!("{why}"),
                 _ => {}
             }
@@ -248,7 +248,7 @@ pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
     let mut request = target.request(Command::Undo(undo.clone()))?;
     if options.revision.as_deref() == Some("last") {
         // With a number, the confirmation and the printed commands mean the same change after further writes.
-        undo.revisions = Some(target.last_revision(&request).await?.to_string());
+        undo.revisions = Some(target.last_revision(&request).await?);
         request.command = Command::Undo(undo.clone());
     }
     let (line, _) = target.send(&request).await?;
@@ -401,7 +401,7 @@ fn describe(change: &KeyChange) -> String {
         ..
     } = change;
     let mut text = format!("{operation:<6}  {key}");
-    if let Some(revision) = change.revision {
+    if let Some(revision) = change.write_name() {
         text = format!(
             "{:<24}  revision {revision}  {text}",
             change.time.as_deref().unwrap_or("time unknown")

@@ -438,6 +438,7 @@ impl Job<'_> {
         };
         Line::Change(Box::new(KeyChange {
             revision: revision.map(Revision::get),
+            write: stamp.write,
             time: stamp.time_ms.map(format_time),
             operation: if edit.after.is_some() {
                 "put"

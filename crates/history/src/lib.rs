@@ -5,6 +5,7 @@
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
 //! For a developer, the job also applies [`Permissions`] to each name.
 
+mod choice;
 mod content;
 mod edit;
 mod etcd;
@@ -16,6 +17,7 @@ mod permissions;
 mod point;
 pub mod protocol;
 mod search;
+mod shared;
 mod space;
 mod timelines;
 mod undo;
@@ -27,6 +29,7 @@ pub use meridian_runtime::audit::Author;
 pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
 pub use permissions::{Operation, Permissions};
 pub use point::Point;
+pub use shared::Manifest;
 pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
 pub use versions::{Former, Versions};
 

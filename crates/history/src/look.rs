@@ -10,6 +10,7 @@ use crate::{
     past::{PastError, Reach, Stamp},
     point::Point,
     protocol::Line,
+    shared,
     space::{Edit, Error, Item},
     timelines::Timelines,
 };
@@ -201,6 +202,9 @@ pub(crate) async fn history(
         stamp.time_ms.is_some() && stamp.author.is_some()
     })
     .await;
+    let changes = (newest.changes.iter_mut())
+        .map(|((revision, _), (stamp, edit))| (*revision, &edit.name[..], stamp));
+    shared::attribute(job, &coverage, changes.collect()).await?;
     for ((revision, _), (stamp, edit)) in newest.changes {
         job.send(job.change(Some(revision), &stamp, &edit)).await?;
     }

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_runtime::escape;
+use meridian_runtime::{escape, unescape};
 
 use crate::{
     job::Job,
     past::Stamp,
     point::format_time,
     protocol::Line,
+    shared,
     space::{Error, Item, Ownership},
 };
 
@@ -56,7 +57,15 @@ pub(crate) async fn list(job: &Job<'_>) -> Result<Line, Error> {
         more,
     } = collect(job).await?;
     let revisions: Vec<_> = locks.values().map(|lock| lock.holder.since).collect();
-    let mut stamps = job.stamps[0].stamps(&revisions).await.into_iter();
+    let mut stamps = job.stamps[0].stamps(&revisions).await;
+    let names: Vec<_> = (locks.values().map(|lock| unescape(&lock.holder.key))).collect();
+    let changes = (revisions.iter().zip(&names).zip(&mut stamps))
+        .filter(|((since, _), _)| **since > Revision::ZERO)
+        .map(|((since, name), stamp)| (*since, &name[..], stamp));
+    // Only the replica is asked, as for the stamps.
+    let coverage = job.coverage(job.now, job.now).await;
+    shared::attribute(job, &coverage, changes.collect()).await?;
+    let mut stamps = stamps.into_iter();
     for (name, Lock { holder, waiting }) in locks {
         let stamp = match stamps.next() {
             Some(stamp) if holder.since > Revision::ZERO => stamp,

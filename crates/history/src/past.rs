@@ -15,6 +15,9 @@ pub struct Stamp {
     /// Who made it.
     #[serde(rename = "author", skip_serializing_if = "Option::is_none")]
     pub author: Option<Author>,
+    /// If several writes share the revision, the number of the one that `author` has made.
+    #[serde(skip)]
+    pub write: Option<usize>,
 }
 
 /// No revision. A replica stamps it with the present, on the clock that its other times are from.

@@ -83,15 +83,37 @@ pub(crate) fn format_time(time_ms: u64) -> String {
         .to_string()
 }
 
-/// Parses a list such as `7,10-12`.
-pub(crate) fn parse_revisions(text: &str) -> Result<Vec<RangeInclusive<Revision>>, String> {
-    let parse = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let first: i64 = first.trim().parse().ok()?;
-        let last: i64 = last.trim().parse().ok()?;
-        (2..=last)
-            .contains(&first)
-            .then(|| Revision::new(first)..=Revision::new(last))
+/// One entry in a list of revisions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Chosen {
+    /// All writes of these revisions.
+    Run(RangeInclusive<Revision>),
+    /// The only write that a revision has, or the one with this number.
+    Write(Revision, Option<usize>),
+}
+
+impl Chosen {
+    pub(crate) fn revisions(&self) -> RangeInclusive<Revision> {
+        match self {
+            Self::Run(run) => run.clone(),
+            Self::Write(revision, _) => *revision..=*revision,
+        }
+    }
+}
+
+/// Parses a list such as `7,8.2,10-12`.
+pub(crate) fn parse_revisions(text: &str) -> Result<Vec<Chosen>, String> {
+    let revision = |text: &str| Some(Revision::new(text.trim().parse().ok().filter(|n| *n > 1)?));
+    let parse = |part: &str| match (part.split_once('-'), part.split_once('.')) {
+        (Some((first, last)), _) => {
+            let run = revision(first)?..=revision(last)?;
+            (!run.is_empty()).then_some(Chosen::Run(run))
+        }
+        (None, Some((whole, write))) => {
+            let write = write.trim().parse().ok().filter(|write| *write > 0)?;
+            Some(Chosen::Write(revision(whole)?, Some(write)))
+        }
+        (None, None) => Some(Chosen::Write(revision(part)?, None)),
     };
     let all: Option<_> = text.split(',').map(parse).collect();
     all.ok_or_else(|| format!("{text:?} is not a revision above 1, or a list such as 7,10-12"))
@@ -158,11 +180,15 @@ mod tests {
         let text = format_revisions([12, 7, 10, 11].map(Revision::new).into());
         assert_eq!(text, "7,10-12");
         assert_eq!(
-            parse_revisions(&text).map(|runs| *runs[1].end()),
+            parse_revisions(&text).map(|runs| *runs[1].revisions().end()),
             Ok(Revision::new(12))
         );
+        assert_eq!(
+            parse_revisions("7.2"),
+            Ok(vec![Chosen::Write(Revision::new(7), Some(2))])
+        );
         assert!(
-            ["", "1", "9-8", "7,"]
+            ["", "1", "9-8", "7,", "7.0", "7.", "7.1-9"]
                 .iter()
                 .all(|text| parse_revisions(text).is_err())
         );

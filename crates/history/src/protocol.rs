@@ -234,7 +234,7 @@ impl Default for Command {
 pub struct Undo {
     /// The point to return to.
     pub to: Option<String>,
-    /// The revisions to revert, such as `7,10-12`.
+    /// The revisions to revert, such as `7,10-12`. `7.2` is the second write of a revision that several share.
     pub revisions: Option<String>,
     /// Whether to include keys that have a lease or a lock.
     pub leased: bool,
@@ -277,6 +277,9 @@ pub struct Value {
 #[allow(missing_docs, reason = "the names are enough")]
 pub struct KeyChange {
     pub revision: Option<i64>,
+    /// Which of the revision's writes has made it, if there are several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write: Option<usize>,
     /// In RFC 3339 format.
     pub time: Option<String>,
     /// `put` or `delete`.
@@ -285,6 +288,17 @@ pub struct KeyChange {
     pub author: Option<Author>,
     pub before: Option<Value>,
     pub after: Option<Value>,
+}
+
+impl KeyChange {
+    /// Returns its write in the form of [`Undo::revisions`].
+    pub fn write_name(&self) -> Option<String> {
+        let revision = self.revision?;
+        Some(match self.write {
+            Some(write) => format!("{revision}.{write}"),
+            None => revision.to_string(),
+        })
+    }
 }
 
 /// One line of a response. The last one is `End`, `Planned`, `Done` or `Failed`.

@@ -6,17 +6,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     hash::{DefaultHasher, Hash, Hasher},
-    ops::RangeInclusive,
 };
 
 use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::escape;
 
 use crate::{
+    choice::Choice,
     etcd::CHANGED_MEANWHILE,
     job::{ITEMS_MAX, Items, Job, reached},
     past::{PastError, STATE_BYTES_MAX, Stamp},
-    point::{format_revisions, format_time, parse_revisions},
+    point::{format_revisions, format_time},
     protocol::{Line, Plan, Undo},
     space::{Edit, Error, Item, Selection, runs},
     timelines::{KeptChange, State, Timelines},
@@ -260,14 +260,16 @@ async fn past_items(
     Ok((job.items(ranges, revision, room).await?, Names::new()))
 }
 
-/// Returns the changes of `revisions` that the kept versions show.
-async fn kept_changes(
-    job: &Job<'_>,
-    revisions: &[RangeInclusive<Revision>],
-) -> Result<Vec<KeptChange>, Error> {
+/// Returns the chosen changes that the kept versions show.
+async fn kept_changes(job: &Job<'_>, choice: &mut Choice) -> Result<Vec<KeptChange>, Error> {
     let timelines = Timelines::read(job).await?;
     let mut changes = timelines.as_ref().map_or_else(Vec::new, Timelines::changes);
-    changes.retain(|change| revisions.iter().any(|run| run.contains(&change.revision)));
+    changes.retain(|change| choice.includes(job, change.revision, &change.edit.name));
+    choice.note_kept(
+        changes
+            .iter()
+            .map(|change| (change.revision, &change.stamp)),
+    );
     Ok(changes)
 }
 
@@ -296,29 +298,23 @@ async fn revert(
     at: Revision,
     room: &mut usize,
 ) -> Result<Difference, Error> {
-    let revisions = parse_revisions(revisions).map_err(Error::Other)?;
-    let after = revisions
-        .iter()
-        .map(|run| run.start().previous())
-        .min()
-        .unwrap_or(at);
-    let until = revisions.iter().map(|run| *run.end()).max().unwrap_or(at);
+    let mut choice = Choice::parse(revisions)?;
+    let (after, until) = choice.bounds();
     check_past(until, at)?;
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
     let reached = reached(&parts, after);
+    choice.read_manifests(job, &coverage).await?;
     // What the revisions did to each name in all, and whether another write came between them.
     let mut made = BTreeMap::<Vec<u8>, (Edit, bool)>::new();
-    let mut merge = |revision, _, edit: Edit| {
-        if revisions.iter().any(|run| run.contains(&revision)) {
-            *room = room.checked_sub(edit.bytes()).ok_or(PastError::TooLarge)?;
-            match made.get_mut(&edit.name) {
-                Some((sum, is_mixed)) => {
-                    *is_mixed |= content(sum.after.as_ref()) != content(edit.before.as_ref());
-                    sum.after = edit.after;
-                }
-                None => _ = made.insert(edit.name.clone(), (edit, false)),
+    let mut merge = |edit: Edit| {
+        *room = room.checked_sub(edit.bytes()).ok_or(PastError::TooLarge)?;
+        match made.get_mut(&edit.name) {
+            Some((sum, is_mixed)) => {
+                *is_mixed |= content(sum.after.as_ref()) != content(edit.before.as_ref());
+                sum.after = edit.after;
             }
+            None => _ = made.insert(edit.name.clone(), (edit, false)),
         }
         if made.len() <= ITEMS_MAX {
             Ok(())
@@ -328,7 +324,7 @@ async fn revert(
     };
     let mut unknown = Names::new();
     if reached < until {
-        let changes = kept_changes(job, &revisions).await?;
+        let changes = kept_changes(job, &mut choice).await?;
         if changes.iter().all(|change| change.lacks_former) {
             return Err(coverage.missing(reached));
         }
@@ -336,15 +332,22 @@ async fn revert(
             if change.lacks_former {
                 unknown.insert(change.edit.name);
             } else {
-                merge(change.revision, change.stamp, change.edit)?;
+                merge(change.edit)?;
             }
         }
         note_versions(job, reached).await?;
     } else {
+        let mut merge_chosen = |revision, _, edit: Edit| {
+            if choice.includes(job, revision, &edit.name) {
+                merge(edit)?;
+            }
+            Ok(())
+        };
         for range in job.space.ranges(&job.selection) {
-            job.walk(&range, &parts, &mut merge).await?;
+            job.walk(&range, &parts, &mut merge_chosen).await?;
         }
     }
+    choice.check()?;
     made.retain(|name, _| !unknown.contains(name));
 
     let mut selections = Vec::new();

@@ -87,6 +87,7 @@ impl Versions {
             ended: Stamp {
                 time_ms: Some(unix_time().as_millis() as u64),
                 author: author.ok().flatten(),
+                write: None,
             },
         };
         // The leading zeros sort the copies of a name by their age.

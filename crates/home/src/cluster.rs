@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_etcd_api::Method;
+use meridian_runtime::limits::Origin;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 
@@ -48,6 +49,7 @@ pub struct Cluster {
     login: Option<Arc<login::Login>>,
     peer_port: Option<Arc<dyn RaftPort>>,
     durability: Durability,
+    origin: Option<Origin>,
     send_by: Option<Arc<dyn Fn() -> Deadline + Send + Sync>>,
     users: Arc<UserCache>,
 }
@@ -61,6 +63,7 @@ impl Cluster {
             login,
             peer_port: None,
             durability: Durability::Home,
+            origin: None,
             send_by: None,
             users: Arc::default(),
         }
@@ -97,6 +100,15 @@ impl Cluster {
     pub fn with_durability(&self, durability: Durability) -> Self {
         Self {
             durability,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client whose unary calls use this share of etcd, and not that of the current request.
+    #[must_use]
+    pub fn with_origin(&self, origin: Origin) -> Self {
+        Self {
+            origin: Some(origin),
             ..self.clone()
         }
     }
@@ -175,6 +187,7 @@ impl Cluster {
             durability: self.durability,
             ..Call::new(method, message)
         };
+        call.origin = self.origin.unwrap_or(call.origin);
         let deadline = match &self.send_by {
             Some(deadline) if method.is_write() => Some(deadline()),
             Some(_) | None => None,

@@ -30,6 +30,8 @@ const SNAPSHOT_ATTEMPTS_MAX: u32 = 4;
 /// A guard on a value repeats the new value, so larger ones keep the guard on the revision.
 const COMPARED_BYTES_MAX: usize = 4096;
 
+const RECENT_REVISIONS: u64 = 16;
+
 /// The reads and writes of one transaction.
 pub struct Draft {
     keyspace: Arc<SharedKeyspace>,
@@ -39,6 +41,10 @@ pub struct Draft {
     pub takes_lock: bool,
     /// Whether all datacenters share that lock.
     pub takes_global_lock: bool,
+    /// Whether clients order the key that it creates by its index. Two such writes never share a revision.
+    pub is_ranked: bool,
+    /// Whether the guards miss something that it depends on: a pending change, or the catalog's index.
+    pub(crate) lacks_guards: bool,
     /// Whether the replica may lack removals, so that a registration must be written even if it changes nothing here.
     pub(crate) is_outdated: bool,
     /// The stamps of merged changes. Other writes of catalog records get new ones.
@@ -114,6 +120,8 @@ impl Draft {
             catalog: None,
             takes_lock: false,
             takes_global_lock: false,
+            is_ranked: false,
+            lacks_guards: false,
             is_outdated: false,
             stamps: BTreeMap::new(),
             verbatim: BTreeSet::new(),
@@ -153,12 +161,17 @@ impl Draft {
     pub fn get(&mut self, key: &[u8]) -> Option<StoredValue> {
         // A change stops being pending only after the replica has it, so the order of these reads matters.
         if let Some(change) = self.pending(key) {
+            self.lacks_guards = true;
             return self.with_own_write(key, StoredValue::of_change(&change));
         }
         let mut stored = None;
-        self.scan(KeySpan::single(key), |record| {
-            stored = Some(StoredValue::of(record))
-        });
+        if self.is_snapshot {
+            self.scan(KeySpan::single(key), |record| {
+                stored = Some(StoredValue::of(record))
+            });
+        } else {
+            stored = self.stored(key);
+        }
         let revision = stored.as_ref().map_or(0, |stored| stored.indexes.modify);
         self.read_keys
             .entry(key.to_vec())
@@ -207,6 +220,7 @@ impl Draft {
             found.insert(record.key().to_vec(), Some(StoredValue::of(record)));
         });
         for change in pending.into_iter().flatten() {
+            self.lacks_guards = true;
             found.insert(change.key.clone().into(), StoredValue::of_change(&change));
         }
         let current = |(key, stored): (Vec<u8>, _)| {
@@ -230,11 +244,20 @@ impl Draft {
 
     /// Lets the put of a key replace any other value that meets the `conditions` for the new value, so that such puts do not
     /// conflict with each other. Does nothing unless the stored value meets them.
-    pub fn replace_any(&mut self, key: &[u8], conditions: impl FnOnce(&[u8]) -> Vec<ValueIs>) {
+    ///
+    /// `conditions` also learns whether the key has just been written, and so is worth more expensive conditions.
+    pub fn replace_any(
+        &mut self,
+        key: &[u8],
+        conditions: impl FnOnce(&[u8], bool) -> Vec<ValueIs>,
+    ) {
         let (Some(Some((new, _))), Some(stored)) = (self.writes.get(key), self.stored(key)) else {
             return;
         };
-        let mut conditions = conditions(new);
+        let mut conditions = conditions(
+            new,
+            stored.indexes.modify + RECENT_REVISIONS > self.revision.get() as u64,
+        );
         // A put of the stored value must not change the key's index.
         conditions.push(ValueIs::Not(new.clone()));
         if new.len() <= COMPARED_BYTES_MAX
@@ -310,8 +333,8 @@ impl Draft {
     }
 
     /// Converts the writes of a regional draft. Also returns what they add to quotas.
-    pub(crate) fn into_changes(
-        self,
+    pub(crate) fn changes(
+        &self,
         kind: WriteKind,
         client: u32,
     ) -> Result<(Vec<RecordChange>, Write)> {
@@ -345,10 +368,24 @@ impl Draft {
         Ok((changes, growth))
     }
 
+    /// Turns a regional draft into one that writes its `changes` at the home, if all that it has read is still so.
+    pub(crate) fn write_directly(&mut self, changes: &[RecordChange]) {
+        self.discard_writes();
+        self.catalog = None;
+        for change in changes {
+            self.merge(change, LeaseId::NONE);
+        }
+    }
+
     fn pending(&self, key: &[u8]) -> Option<Arc<RecordChange>> {
         self.catalog
             .as_ref()?
             .read(|index| index.pending.get(key).cloned())
+    }
+
+    /// Whether a key existed when this draft read it, or has not been read.
+    pub(crate) fn may_be_stored(&self, key: &[u8]) -> bool {
+        self.read_keys.get(key) != Some(&Revision::ZERO)
     }
 
     /// Reads the replica without a guard.

@@ -19,6 +19,7 @@
 //! | `acl/` | the tokens of all protocols that use the catalog. The extension defines and indexes them |
 //! | `acl/unconfirmed/SET.ID` | a token that works only once an operator has confirmed it |
 //! | `claim/ID` | the keys that a write has claimed, on a lease |
+//! | `writes` | the [authors](meridian_history::Manifest) of the last writes that have shared a revision |
 //! | `format` | the [version](crate::format) of all these keys |
 
 use std::{borrow::Borrow, sync::Arc};
@@ -115,6 +116,7 @@ pub(crate) fn is_own(key: &[u8]) -> bool {
                 | b"gateway"
                 | b"members"
                 | b"claim"
+                | b"writes"
         )
 }
 

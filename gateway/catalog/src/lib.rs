@@ -101,7 +101,7 @@ pub fn start(
         Regions::new(regions, &engine.region().to_lowercase(), staleness),
         config,
         neighbours.is_some(),
-        tasks.token().child_token(),
+        &tasks,
     );
     let checks = Arc::new(Checks::new(Arc::clone(&store)));
     if let Some(neighbours) = neighbours {
@@ -109,6 +109,7 @@ pub fn start(
         let exchange = move |neighbour| regional::exchange(Arc::clone(&store), neighbour);
         tasks.spawn_until_stopped("neighbours", neighbours.for_each_concurrent(None, exchange));
     }
+    tasks.spawn_until_stopped("index", Arc::clone(&store.catalog).work_off_backlog());
     tasks.spawn_until_stopped("migration", format::migration::run(Arc::clone(&store)));
     tasks.spawn_until_stopped("outages", regional::monitor(Arc::clone(&store)));
     tasks.spawn_until_stopped("changes", regional::write_to_home(Arc::clone(&store)));

@@ -5,6 +5,8 @@ use metrics::counter;
 meridian_runtime::declare_metrics! {
     /// Writes retried after a conflict.
     Counter WRITE_RETRIES = "meridian_consul_write_retries_total";
+    /// Writes that have shared a transaction with others.
+    Counter SHARED_WRITES = "meridian_consul_shared_writes_total";
     /// Catalog changes of this region that the home does not have yet.
     Gauge PENDING = "meridian_consul_pending_changes";
     /// Gateways of this region that this one exchanges catalog changes with.

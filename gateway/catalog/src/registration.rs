@@ -125,15 +125,13 @@ impl<'a> NodeRef<'a> {
     ) -> Vec<CheckRecord> {
         let prefix = self.check_key("");
         let belongs = |check: &CheckRecord| check.service_id.eq_ignore_ascii_case(id);
+        // No guard notices a check that the replica lacks. But a check needs its service, whose absence has a guard.
+        draft.lacks_guards |= draft.may_be_stored(&self.service_key(id));
         let mut keys: BTreeSet<_> = catalog.read(|index| {
             let checks = index.region(self.region).node(self.name).checks_of(id);
             let shown = checks.map(|check| self.check_key(&check.record.check_id));
-            let hidden = index
-                .pending
-                .hidden()
-                .map(|entry| entry.change.key.as_bytes());
             shown
-                .chain(hidden.filter(|key| key.starts_with(&prefix)).map(Vec::from))
+                .chain(index.pending.hidden_checks(&prefix, id).cloned())
                 .collect()
         });
         keys.extend(

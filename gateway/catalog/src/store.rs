@@ -1,7 +1,9 @@
 //! Access to the replica and the home, for all handlers and background tasks.
 
 mod claims;
+mod groups;
 mod queues;
+mod staging;
 mod write;
 
 use std::{
@@ -14,10 +16,10 @@ use std::{
 };
 
 use meridian_advice::Advice;
-use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View, quota::Reservation};
+use meridian_engine::{Admission, AdmitError, Engine, Level, Reader, View};
 use meridian_home::Durability;
 use meridian_keyspace::{LeaseId, Revision};
-use meridian_runtime::limits;
+use meridian_runtime::TaskGroup;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, SetOnce},
@@ -26,28 +28,21 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    catalog::{Catalog, CatalogIndex, RecordChange, RegionIndex, Topic},
+    catalog::{Catalog, CatalogIndex, RegionIndex, Topic},
     config::CatalogConfig,
-    draft::Draft,
     error::{Error, Result, ensure},
     keys,
     presence::{Gateways, Heartbeat, Presence},
     regions::Regions,
     registration::NodeRef,
-    stamp::WriteKind,
 };
+pub(crate) use staging::{PENDING_BYTES_MAX, Staged};
 
 /// Maximum time for all attempts of a write, from the start of its turn.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time to wait for the replica to catch up, if the request can proceed anyway.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(900);
-
-/// How long a registration waits for the home to store it, unless the home is known to be unreachable.
-const STORE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The memory of pending changes beyond which clients can register nothing more. One client may use a quarter.
-pub(crate) const PENDING_BYTES_MAX: usize = 256 << 20;
 
 /// How long a consistent read without the home waits for every gateway that seems alive, and for a majority.
 const ALL_GATEWAYS_TIMEOUT: Duration = Duration::from_millis(250);
@@ -106,12 +101,6 @@ impl Caller for Internal {
     }
 }
 
-/// Pending changes that their writer has not waited for yet.
-pub(crate) struct Staged {
-    keys: Vec<String>,
-    reservation: Option<Reservation>,
-}
-
 /// A gateway's access to the catalog.
 pub struct Store {
     /// The replica and the connection to the home.
@@ -152,6 +141,7 @@ pub struct Store {
     /// Held while a regional write reads and changes the catalog.
     planning: Mutex<()>,
     queues: queues::Queues,
+    groups: Arc<groups::Groups>,
     /// Why the keys of an older format cannot be moved.
     pub(crate) migration_problem: Mutex<Option<String>>,
 }
@@ -164,16 +154,17 @@ impl Store {
         regions: Arc<Regions>,
         config: CatalogConfig,
         is_linked: bool,
-        draining: CancellationToken,
+        tasks: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
             region: engine.region().to_lowercase(),
             name: engine.node().to_lowercase(),
+            groups: groups::Groups::new(engine.cluster().clone(), tasks.clone()),
             engine,
             catalog,
             regions,
             config,
-            draining,
+            draining: tasks.token().child_token(),
             is_linked,
             has_clients: SetOnce::new(),
             registration_attempted: SetOnce::new(),
@@ -217,6 +208,7 @@ impl Store {
     /// Waits until the replica satisfies a read level. An incomplete replica is an error, never an empty result.
     pub async fn admit(&self, level: Level) -> Result<View> {
         let view = self.admit_replica(level).await?;
+        self.catalog.wait_for_backlog().await;
         self.catalog.check_format()?;
         Ok(view)
     }
@@ -334,142 +326,6 @@ impl Store {
         }
         self.admit(Level::Linearizable).await?;
         Ok(self.catalog.read(find))
-    }
-
-    /// Runs `plan` on a draft of a region's nodes, services, checks and coordinates.
-    ///
-    /// In this gateway's own region, the draft becomes pending changes, which need no home. The call returns when the
-    /// home has stored them, or when it is silent and this gateway shows them. Other writes go to the home directly.
-    pub async fn write_catalog<T, C: Caller>(
-        &self,
-        caller: &C,
-        region: &str,
-        mut plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
-    ) -> Result<T, C::Error> {
-        if region != self.region || caller.durability() == Durability::Standby {
-            return self.write(caller, plan).await;
-        }
-        let mut is_current = self.try_catch_up(Level::Linearizable).await;
-        if !is_current && self.is_linked {
-            self.wait_for_region_changes().await?;
-        }
-        loop {
-            let plan = |draft: &mut Draft| {
-                draft.is_outdated = !is_current;
-                plan(draft)
-            };
-            match self
-                .commit_pending(caller, WriteKind::Registration, plan)
-                .await
-            {
-                // The plan may have failed only because the replica is behind.
-                Err(_) if !std::mem::replace(&mut is_current, true) => {
-                    self.unless_cut_off(self.admit(Level::Linearizable)).await;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// Waits until this gateway has its region's catalog, although perhaps not the last changes. That needs no home.
-    pub async fn admit_regional(&self) -> Result<View> {
-        if self.is_linked
-            && !self.has_region_changes.initialized()
-            && !self.try_catch_up(Level::Linearizable).await
-        {
-            self.wait_for_region_changes().await?;
-        }
-        self.admit(Level::Serializable).await
-    }
-
-    /// After a start during a cut, waits for what only the neighbours know. A removal of such a record would otherwise
-    /// succeed and do nothing.
-    async fn wait_for_region_changes(&self) -> Result<()> {
-        self.admit(Level::Serializable).await?;
-        let waited = timeout(WRITE_TIMEOUT, self.has_region_changes.wait()).await;
-        ensure!(waited.is_ok(), Error::RegionLoading);
-        Ok(())
-    }
-
-    /// Makes the writes of `plan` pending changes, and waits until this gateway's clients see them.
-    pub(crate) async fn commit_pending<T, C: Caller>(
-        &self,
-        caller: &C,
-        kind: WriteKind,
-        plan: impl FnOnce(&mut Draft) -> Result<T, C::Error>,
-    ) -> Result<T, C::Error> {
-        let view = self.admit(Level::Serializable).await?;
-        let (output, staged) = self.stage(&view, caller, kind, plan)?;
-        self.settle(staged, kind == WriteKind::Registration).await;
-        Ok(output)
-    }
-
-    /// Makes the writes of `plan` pending changes.
-    pub(crate) fn stage<T, C: Caller>(
-        &self,
-        view: &View,
-        caller: &C,
-        kind: WriteKind,
-        plan: impl FnOnce(&mut Draft) -> Result<T, C::Error>,
-    ) -> Result<(T, Staged), C::Error> {
-        let client = limits::current_origin();
-        let _planning = self.planning.lock();
-        let mut draft = Draft::regional(Arc::clone(&view.keyspace), Arc::clone(&self.catalog));
-        let output = plan(&mut draft)?;
-        ensure!(caller.is_authorized(), Error::Unauthorized);
-        let (changes, growth) = draft.into_changes(kind, client.address)?;
-        let mut reservation = None;
-        if client.connection != 0 && kind == WriteKind::Registration && !changes.is_empty() {
-            self.check_room(&changes, client.address)?;
-            let admitted = self.engine.quotas().admit(&growth);
-            reservation = Some(admitted.map_err(|exceeded| Error::Call(exceeded.into()))?);
-        }
-        let keys = changes.iter().map(|change| change.key.clone()).collect();
-        let show = self.is_home_silent();
-        self.catalog
-            .update(|index| index.add_pending(changes, None, show));
-        Ok((output, Staged { keys, reservation }))
-    }
-
-    /// Waits until this gateway's clients see the changes. With `is_durable`, also until the home has them or is silent.
-    pub(crate) async fn settle(
-        &self,
-        Staged {
-            mut keys,
-            reservation,
-        }: Staged,
-        is_durable: bool,
-    ) {
-        let waiter = self.catalog.waiter([Topic::Settled]);
-        let deadline = Instant::now() + STORE_TIMEOUT;
-        loop {
-            let waits_for_home = is_durable && !self.is_home_silent();
-            self.catalog.read(|CatalogIndex { pending, .. }| {
-                let is_waiting = |key: &[u8]| {
-                    pending.is_hidden(key) || (waits_for_home && pending.is_shown(key))
-                };
-                while keys.pop_if(|key| !is_waiting(key.as_bytes())).is_some() {}
-            });
-            if keys.is_empty() || Instant::now() >= deadline {
-                break;
-            }
-            let _ = timeout(IDLE_POLL_INTERVAL, waiter.changed()).await;
-        }
-        if let Some(reservation) = reservation {
-            reservation.settle(Revision::ZERO);
-        }
-    }
-
-    fn check_room(&self, changes: &[RecordChange], client: u32) -> Result<()> {
-        let has_room = self.catalog.read(|index| {
-            index.pending.bytes < PENDING_BYTES_MAX
-                && index.pending.bytes_of(client) < PENDING_BYTES_MAX / 4
-        });
-        ensure!(
-            has_room || changes.iter().all(|change| change.value.is_none()),
-            Error::TooManyPending
-        );
-        Ok(())
     }
 
     /// Grants a lease, with the TTL rounded up to whole seconds.

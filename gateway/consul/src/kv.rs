@@ -13,7 +13,8 @@ use crate::keys;
 
 const HEADER_PREFIX: &[u8] = b"consul/1 ";
 
-/// Greater than every value with a header.
+/// Less than every value with a header, and greater than every one.
+const BEFORE_HEADERS: &[u8] = b"consul/1";
 const AFTER_HEADERS: &[u8] = b"consul/1!";
 
 /// Enough for two 20-digit numbers and a UUID.
@@ -147,7 +148,8 @@ impl<'a> Entry<'a> {
 }
 
 /// Returns conditions that only values with the lock and the lock index of `encoded` meet, which is all that a plain put keeps.
-pub(crate) fn with_same_lock(encoded: &[u8]) -> Vec<ValueIs> {
+/// With `is_contended`, nearly all values without a header meet them, and otherwise those on the same side of the headers.
+pub(crate) fn with_same_lock(encoded: &[u8], is_contended: bool) -> Vec<ValueIs> {
     match Entry::parse_header(encoded) {
         Some(entry) => {
             let header = &encoded[..encoded.len() - entry.value.len()];
@@ -157,6 +159,10 @@ pub(crate) fn with_same_lock(encoded: &[u8]) -> Vec<ValueIs> {
                 ValueIs::Below(end.into()),
             ]
         }
+        None if is_contended => vec![ValueIs::Outside(
+            BEFORE_HEADERS.into(),
+            AFTER_HEADERS.into(),
+        )],
         None if encoded < HEADER_PREFIX => vec![ValueIs::Below(HEADER_PREFIX.into())],
         None => vec![ValueIs::Above(AFTER_HEADERS.into())],
     }
@@ -233,10 +239,11 @@ mod tests {
                 });
             }
         }
-        let replaces = |new: &Entry<'_>, old: &Entry<'_>| {
-            (with_same_lock(&new.encode()).iter()).all(|is| is.holds_for(&old.encode()))
-        };
-        for new in &entries {
+        for (new, is_contended) in entries.iter().flat_map(|new| [(new, false), (new, true)]) {
+            let replaces = |new: &Entry<'_>, old: &Entry<'_>| {
+                (with_same_lock(&new.encode(), is_contended).iter())
+                    .all(|is| is.holds_for(&old.encode()))
+            };
             for old in entries.iter().filter(|old| replaces(new, old)) {
                 assert_eq!((old.lock_index, old.session), (new.lock_index, new.session));
             }

@@ -47,6 +47,7 @@ mod replication;
 mod stamps;
 mod status;
 pub mod watch;
+pub mod waves;
 
 pub use admission::{Admission, Level, Reader, View};
 pub use engine::{Engine, EngineConfig, member_id_of};

@@ -372,6 +372,12 @@ impl Quotas {
         !self.has_any.load(SeqCst)
     }
 
+    /// Whether any quota counts this key.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        let is_covering = |quota: &Quota| quota.content(KeySpan::single(key)).is_some();
+        !self.is_empty() && self.all.lock().iter().any(is_covering)
+    }
+
     /// Admits a write.
     ///
     /// # Errors

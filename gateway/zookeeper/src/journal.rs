@@ -38,7 +38,7 @@ const CLOCK_EPOCHS_PER_STEP: i64 = 10_000;
 /// this fraction of the backlog only if checkpoints fall behind. etcd accepts 1.5 MiB by default.
 const CHECKPOINT_BYTES_MIN: usize = 16 << 10;
 const CHECKPOINT_BYTES_MAX: usize = 1 << 20;
-const CHECKPOINTS_PER_BACKLOG: usize = 32;
+const CHECKPOINTS_PER_BACKLOG: usize = 8;
 
 /// A larger step is stored in parts.
 const PART_BYTES_MIN: usize = 64 << 10;

@@ -9,8 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use meridian_engine::{Engine, Reader};
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use meridian_engine::{Engine, Reader, waves::Waves};
 use meridian_home::{
     EtcdError, Outcome,
     cluster::{Guard, WriteOp},
@@ -39,9 +39,10 @@ use crate::{
 /// Commands are combined into entries of up to this size.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
 
-/// While a batch is in flight, the next one collects commands for this long.
-const BATCH_DELAY: Duration = Duration::from_millis(4);
 const BATCHES_IN_FLIGHT_MAX: usize = 64;
+
+/// The submissions that are taken from their queue at once.
+const RECEIVED_MAX: usize = 1024;
 
 /// Client writes wait when the backlog (changes that no checkpoint has stored yet) reaches this size.
 pub(crate) const BACKLOG_BYTES_MAX: usize = 32 << 20;
@@ -50,6 +51,9 @@ pub(crate) const BACKLOG_BYTES_MAX: usize = 32 << 20;
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(250);
 const CHECKPOINT_BYTES: usize = 32 << 10;
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The pause after a checkpoint. Under load it makes the next one larger, which costs etcd less per key.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(20);
 
 /// An entry is written together with a heartbeat if the last one is this old.
 const HEARTBEAT_AGE: Duration = Duration::from_millis(500);
@@ -201,29 +205,37 @@ impl Writer {
     /// Appends the submitted commands to the journal.
     pub(crate) async fn run_batches(&self, mut queue: mpsc::Receiver<Submission>) {
         let mut in_flight = FuturesUnordered::new();
-        let mut next: Option<Submission> = None;
-        let mut due = Instant::now();
+        let mut waves = Waves::default();
+        let mut waiting = Vec::<Submission>::new();
+        let mut waiting_bytes = 0;
         loop {
+            let now = tokio::time::Instant::now();
             let has_capacity = in_flight.len() < BATCHES_IN_FLIGHT_MAX;
-            if next.is_some() && (in_flight.is_empty() || has_capacity && Instant::now() >= due) {
-                let mut batch = Vec::new();
+            let due = waves.delay(waiting.len(), now);
+            let is_full = waiting_bytes >= BATCH_BYTES;
+            if !waiting.is_empty() && has_capacity && (due.is_none() || is_full) {
                 let mut bytes = 0;
-                while let Some(submission) =
-                    next.take_if(|next| bytes == 0 || bytes + next.bytes() <= BATCH_BYTES)
-                {
-                    bytes += submission.bytes();
-                    batch.push(submission);
-                    next = queue.try_recv().ok();
-                }
-                in_flight.push(self.send(batch));
-                due = Instant::now() + BATCH_DELAY;
+                let fitting = waiting.iter().take_while(|next| {
+                    bytes += next.bytes();
+                    bytes <= BATCH_BYTES
+                });
+                let count = fitting.count().max(1);
+                let batch: Vec<_> = waiting.drain(..count).collect();
+                waiting_bytes -= batch.iter().map(Submission::bytes).sum::<usize>();
+                waves.note_sent(count, now);
+                in_flight.push(self.send(batch).map(move |()| count));
                 continue;
             }
+            let before = waiting.len();
             tokio::select! {
-                Some(()) = in_flight.next() => {}
-                Some(submission) = queue.recv(), if next.is_none() => next = Some(submission),
-                () = sleep_until(due.into()), if next.is_some() && has_capacity => {}
-                else => return,
+                Some(count) = in_flight.next() => waves.note_returned(count),
+                count = queue.recv_many(&mut waiting, RECEIVED_MAX), if !is_full => {
+                    if count == 0 {
+                        return;
+                    }
+                    waiting_bytes += waiting[before..].iter().map(Submission::bytes).sum::<usize>();
+                }
+                () = sleep_until(due.unwrap_or(now)), if before > 0 && has_capacity => {}
             }
         }
     }
@@ -375,7 +387,7 @@ impl Writer {
         loop {
             let backlog_bytes = self.state.journal.read().backlog_bytes;
             sleep(match backlog_bytes {
-                _ if sent => BATCH_DELAY,
+                _ if sent => CHECKPOINT_PAUSE,
                 0 => POLL_INTERVAL,
                 _ => CHECKPOINT_POLL_INTERVAL,
             })

@@ -63,6 +63,7 @@ fn stamp(timeline: &Timeline<'_>, link: &Link, body: &Body, revision: Revision) 
             None
         },
         author,
+        write: None,
     }
 }
 

@@ -54,7 +54,7 @@ const COMPONENTS: &[(&str, &str)] = &[
         "gateway-etcd",
         "conf engine etcd-api frontend home keyspace revlog runtime",
     ),
-    ("catalog", "engine home keyspace runtime"),
+    ("catalog", "engine history home keyspace runtime"),
     (
         "gateway-consul",
         "catalog conf engine frontend history home keyspace revlog runtime",

@@ -135,6 +135,7 @@ impl Stamps for ReplicaPast {
                     time_ms: stamp.time_ms,
                     author: (!stamp.author.is_empty())
                         .then(|| Author::from_fields(stamp.author.iter().map(String::as_str))),
+                    write: None,
                 }
             }));
         }

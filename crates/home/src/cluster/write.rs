@@ -16,7 +16,7 @@ use meridian_etcd_api::{
 use meridian_keyspace::{LeaseId, Record, Revision, prefix_end, txn::TXN_OPS_MAX};
 
 use super::{Cluster, read::record};
-use crate::{CallError, ResponseHeader};
+use crate::{CallError, Outcome, ResponseHeader};
 
 // A transaction's width is the length of its longest list of compares or operations. A nested transaction's
 // width plus the widths of all enclosing transactions must not exceed `TXN_OPS_MAX`.
@@ -329,17 +329,38 @@ pub enum ValueIs {
     Above(Bytes),
     /// It differs from this one.
     Not(Bytes),
+    /// It does not lie strictly between these two. Unlike the others, this also holds for a key that does not exist.
+    /// It nests the operations, so it is only for small transactions.
+    Outside(Bytes, Bytes),
 }
 
 impl ValueIs {
+    /// The size of the values that it compares with.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Below(value) | Self::Above(value) | Self::Not(value) => value.len(),
+            Self::Outside(low, high) => low.len() + high.len(),
+        }
+    }
+
     /// Whether `value` meets the condition.
     pub fn holds_for(&self, value: &[u8]) -> bool {
         match self {
             Self::Below(bound) => value < &bound[..],
             Self::Above(bound) => value > &bound[..],
             Self::Not(other) => value != &other[..],
+            Self::Outside(low, high) => value <= &low[..] || value >= &high[..],
         }
     }
+}
+
+/// Writes, and the conditions under which they are committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GuardedWrite {
+    /// The conditions, which must all hold.
+    pub guards: Vec<Guard>,
+    /// The writes.
+    pub ops: Vec<WriteOp>,
 }
 
 /// The result of [`Cluster::transact`].
@@ -358,45 +379,112 @@ impl Cluster {
         guards: &[Guard],
         ops: &[WriteOp],
     ) -> Result<AppliedTxn, CallError> {
-        let request = TxnRequest {
-            compare: guards.iter().map(compare).collect(),
-            // Nest only if necessary: etcd subtracts the number of guards from a nested transaction's limit.
-            success: if ops.len() <= TXN_OPS_MAX {
-                leaves(ops)
-            } else {
-                operations(ops)
-            },
-            failure: Vec::new(),
-        };
-        let response: TxnResponse = self.call(Method::KvTxn, &request).await?;
+        let response: TxnResponse = self.call(Method::KvTxn, &guarded(guards, ops)).await?;
         Ok(AppliedTxn {
             header: ResponseHeader::from_etcd(response.header),
-            succeeded: response.succeeded,
+            succeeded: have_held(guards, &response),
+        })
+    }
+
+    /// Commits `always`, and each of `writes` whose guards hold, in one revision. Returns a result for each of `writes`.
+    ///
+    /// etcd checks all guards before the first write, so none of `writes` may change what another one guards or changes.
+    /// Their number and their longest list of guards or operations must together be less than [`TXN_OPS_MAX`].
+    pub async fn transact_each(
+        &self,
+        writes: &[&GuardedWrite],
+        always: &WriteOp,
+    ) -> Result<Vec<AppliedTxn>, CallError> {
+        let nested = (writes.iter())
+            .map(|write| operation(Request::RequestTxn(guarded(&write.guards, &write.ops))));
+        let request = TxnRequest {
+            success: nested.chain([leaf(always)]).collect(),
+            ..TxnRequest::default()
+        };
+        let response: TxnResponse = self.call(Method::KvTxn, &request).await?;
+        let header = ResponseHeader::from_etcd(response.header);
+        let result = |index: usize| match response.responses.get(index)?.response.as_ref()? {
+            Response::ResponseTxn(nested) => Some(AppliedTxn {
+                header,
+                succeeded: have_held(&writes[index].guards, nested),
+            }),
+            _ => None,
+        };
+        let results: Option<_> = (0..writes.len()).map(result).collect();
+        results.ok_or_else(|| {
+            let text = "etcd's response lacks the result of a nested transaction";
+            CallError::new(tonic::Code::Internal, text, Outcome::Unknown)
         })
     }
 }
 
-fn compare(guard: &Guard) -> Compare {
-    match guard {
-        Guard::ModifiedAt { key, revision } => modified_at(key, *revision),
-        Guard::ModifiedSince { key, revision } => Compare {
-            result: CompareResult::Greater.into(),
-            ..modified_at(key, revision.previous())
-        },
-        Guard::NotModifiedAfter { key, end, revision } => Compare {
-            result: CompareResult::Less.into(),
-            range_end: end.clone(),
-            ..modified_at(key, revision.next())
-        },
-        Guard::Value { key, is } => {
-            let (result, value) = match is {
-                ValueIs::Below(value) => (CompareResult::Less, value),
-                ValueIs::Above(value) => (CompareResult::Greater, value),
-                ValueIs::Not(value) => (CompareResult::NotEqual, value),
-            };
-            compare_value(key, result, value.clone())
-        }
+/// etcd has no compare for [`ValueIs::Outside`], so each one moves the operations into the else branch of its opposite.
+fn guarded(guards: &[Guard], ops: &[WriteOp]) -> TxnRequest {
+    // Nest only if necessary: etcd subtracts the number of guards from a nested transaction's limit.
+    let mut success = if ops.len() <= TXN_OPS_MAX {
+        leaves(ops)
+    } else {
+        operations(ops)
+    };
+    let mut compare = Vec::with_capacity(guards.len());
+    for guard in guards {
+        compare.push(match guard {
+            Guard::ModifiedAt { key, revision } => modified_at(key, *revision),
+            Guard::ModifiedSince { key, revision } => Compare {
+                result: CompareResult::Greater.into(),
+                ..modified_at(key, revision.previous())
+            },
+            Guard::NotModifiedAfter { key, end, revision } => Compare {
+                result: CompareResult::Less.into(),
+                range_end: end.clone(),
+                ..modified_at(key, revision.next())
+            },
+            Guard::Value { key, is } => {
+                let is_so = |result, value: &Bytes| compare_value(key, result, value.clone());
+                match is {
+                    ValueIs::Below(value) => is_so(CompareResult::Less, value),
+                    ValueIs::Above(value) => is_so(CompareResult::Greater, value),
+                    ValueIs::Not(value) => is_so(CompareResult::NotEqual, value),
+                    ValueIs::Outside(low, high) => {
+                        success = vec![operation(Request::RequestTxn(TxnRequest {
+                            compare: vec![
+                                is_so(CompareResult::Greater, low),
+                                is_so(CompareResult::Less, high),
+                            ],
+                            success: Vec::new(),
+                            failure: success,
+                        }))];
+                        continue;
+                    }
+                }
+            }
+        });
     }
+    TxnRequest {
+        compare,
+        success,
+        failure: Vec::new(),
+    }
+}
+
+/// Reads the response to [`guarded`].
+fn have_held(guards: &[Guard], response: &TxnResponse) -> bool {
+    let is_nested = |guard: &&Guard| {
+        matches!(
+            guard,
+            Guard::Value {
+                is: ValueIs::Outside(..),
+                ..
+            }
+        )
+    };
+    let innermost = (guards.iter().filter(is_nested)).try_fold(response, |outer, _| {
+        match outer.responses.first()?.response.as_ref()? {
+            Response::ResponseTxn(inner) if !inner.succeeded => Some(inner),
+            _ => None,
+        }
+    });
+    response.succeeded && innermost.is_some()
 }
 
 fn compare_value(key: &Bytes, result: CompareResult, value: Bytes) -> Compare {

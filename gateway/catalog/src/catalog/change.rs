@@ -1,7 +1,7 @@
 //! Change tracking for blocking queries: Consul's indexes, and subscriptions to topics.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -94,8 +94,8 @@ pub enum Topic {
     Prefix(Vec<u8>),
     /// The pending changes, and the heartbeats for the neighbours.
     Pending,
-    /// A pending change has reached the log, or is shown.
-    Settled,
+    /// The pending change of this key has reached the log, or is shown.
+    Settled(Vec<u8>),
     /// This gateway's contact with the home, and which regions are silent.
     Outage,
     /// The claims of all gateways' writes.
@@ -110,11 +110,20 @@ impl From<Topic> for Vec<Topic> {
     }
 }
 
+const LOOKED_UP_BYTES_MAX: usize = 256;
+
 type Wakers = HashMap<u64, Arc<Notify>>;
 
 #[derive(Debug, Default)]
+struct Subscriptions {
+    by_topic: HashMap<Topic, Wakers>,
+    /// How many prefixes of each length have waiters. Only those prefixes of a changed key are looked up.
+    prefix_lengths: BTreeMap<usize, usize>,
+}
+
+#[derive(Debug, Default)]
 pub(super) struct Waiters {
-    topics: Mutex<HashMap<Topic, Wakers>>,
+    subscriptions: Mutex<Subscriptions>,
     next_id: AtomicU64,
 }
 
@@ -131,11 +140,17 @@ impl Waiters {
         let waker = Arc::new(Notify::new());
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         for topic in &topics {
-            self.topics
-                .lock()
-                .entry(topic.clone())
-                .or_default()
-                .insert(id, Arc::clone(&waker));
+            let subscriptions = &mut *self.subscriptions.lock();
+            let wakers = subscriptions.by_topic.entry(topic.clone()).or_default();
+            if let Topic::Prefix(prefix) = topic
+                && wakers.is_empty()
+            {
+                *subscriptions
+                    .prefix_lengths
+                    .entry(prefix.len())
+                    .or_default() += 1;
+            }
+            wakers.insert(id, Arc::clone(&waker));
         }
         Waiter {
             waiters: self,
@@ -146,10 +161,8 @@ impl Waiters {
     }
 
     pub(super) fn wake(&self, changed_topics: &[Topic]) {
-        let topics = self.topics.lock();
-        if topics.is_empty() {
-            return;
-        }
+        let subscriptions = self.subscriptions.lock();
+        let topics = &subscriptions.by_topic;
         // A revision can change thousands of keys under a prefix that has thousands of waiters.
         let mut woken = HashSet::new();
         let mut wake_once = |wakers: &Wakers| {
@@ -160,37 +173,29 @@ impl Waiters {
         for topic in changed_topics {
             topics.get(topic).into_iter().for_each(&mut wake_once);
             if let Topic::Key(key) = topic {
-                wake_prefixes(&topics, key, &mut wake_once);
+                // Long keys could make the lookups quadratic, so they are compared with each topic.
+                if key.len() > LOOKED_UP_BYTES_MAX {
+                    let is_prefix = |topic: &Topic| matches!(topic, Topic::Prefix(prefix) if key.starts_with(prefix));
+                    let matching = topics.iter().filter(|(topic, _)| is_prefix(topic));
+                    matching.for_each(|(_, wakers)| wake_once(wakers));
+                    continue;
+                }
+                for (length, _) in subscriptions.prefix_lengths.range(..=key.len()) {
+                    let prefix = Topic::Prefix(key[..*length].to_vec());
+                    topics.get(&prefix).into_iter().for_each(&mut wake_once);
+                }
             }
         }
     }
 
     pub(super) fn wake_all(&self) {
-        self.topics.lock().values().for_each(wake);
+        self.subscriptions.lock().by_topic.values().for_each(wake);
     }
 }
 
 fn wake(wakers: &Wakers) {
     for waker in wakers.values() {
         waker.notify_one();
-    }
-}
-
-/// Wakes the waiters for every prefix of `key`.
-fn wake_prefixes(topics: &HashMap<Topic, Wakers>, key: &[u8], mut wake: impl FnMut(&Wakers)) {
-    // Looking up every prefix is quadratic in the key's length, so compare a long key with each topic.
-    if key.len() > 256 {
-        for (topic, wakers) in topics {
-            if matches!(topic, Topic::Prefix(prefix) if key.starts_with(prefix)) {
-                wake(wakers);
-            }
-        }
-        return;
-    }
-    for end in 0..=key.len() {
-        if let Some(wakers) = topics.get(&Topic::Prefix(key[..end].to_vec())) {
-            wake(wakers);
-        }
     }
 }
 
@@ -204,13 +209,18 @@ impl Waiter<'_> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         for topic in &self.topics {
-            let mut topics = self.waiters.topics.lock();
-            let Some(wakers) = topics.get_mut(topic) else {
+            let subscriptions = &mut *self.waiters.subscriptions.lock();
+            let Some(wakers) = subscriptions.by_topic.get_mut(topic) else {
                 continue;
             };
             wakers.remove(&self.id);
             if wakers.is_empty() {
-                topics.remove(topic);
+                subscriptions.by_topic.remove(topic);
+                if let Topic::Prefix(prefix) = topic {
+                    let lengths = &mut subscriptions.prefix_lengths;
+                    let left = lengths.remove(&prefix.len()).unwrap_or(1) - 1;
+                    lengths.extend((left > 0).then_some((prefix.len(), left)));
+                }
             }
         }
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use meridian_engine::Engine;
-use meridian_keyspace::{Record, Revision, SharedKeyspace, record::Fields};
+use meridian_keyspace::{KeySpan, RangeQuery, Record, Revision, SharedKeyspace, record::Fields};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
@@ -81,6 +81,8 @@ pub struct CatalogIndex {
     pub(crate) pending: Pending,
     pub(crate) format: StoredFormat,
     keyspace: Weak<SharedKeyspace>,
+    /// The revision that is being applied, which the replica may have passed.
+    pub(super) applying: Option<Revision>,
     untranslated_region: Option<String>,
     extension: Option<Box<dyn Extension>>,
     members: BTreeMap<Lowercase, Vec<String>>,
@@ -255,18 +257,33 @@ impl CatalogIndex {
                 },
             );
             self.apply_by_kind(&record, Cause::Pending(index), false);
+            self.notify(Topic::Settled(key.to_vec()));
         }
         self.flush_regions(Cause::Pending(index));
         // Each change raises an index at most twice.
         self.discarded_up_to =
             self.discarded_up_to.max(self.pending.clock) + 2 * changes.len() as u64;
-        self.changed_topics.extend([Topic::Pending, Topic::Settled]);
+        self.notify(Topic::Pending);
     }
 
     fn stored(&self, key: &[u8]) -> Option<Record> {
-        self.keyspace
-            .upgrade()?
-            .read(|keyspace| keyspace.get(key).cloned())
+        self.keyspace.upgrade()?.read(|keyspace| {
+            let query = RangeQuery {
+                revision: self.applying,
+                ..RangeQuery::of(KeySpan::single(key))
+            };
+            let mut stored = None;
+            let is_past = self
+                .applying
+                .is_some_and(|revision| revision < keyspace.revision());
+            // A compaction can have overtaken the backlog.
+            if is_past
+                && (keyspace.range(&query, &mut |record| stored = Some(record.clone()))).is_ok()
+            {
+                return stored;
+            }
+            keyspace.get(key).cloned()
+        })
     }
 
     /// Returns the stamps of a record in the log, and of the marker of its removal.
@@ -283,7 +300,7 @@ impl CatalogIndex {
         let (stored, removed) = self.log_stamps(key);
         if !change.supersedes(self.revision, stored, removed) {
             self.pending.remove(key);
-            self.changed_topics.extend([Topic::Pending, Topic::Settled]);
+            self.notify(Topic::Settled(key.to_vec()));
         } else if let Some(stored) = stored {
             self.pending.note_stored(key, stored, self.revision);
         }
@@ -337,6 +354,14 @@ impl CatalogIndex {
         }
         self.reject(record, "the record is too large");
         Record::tombstone(key, record.mod_revision())
+    }
+
+    /// Returns about how many service instances [`Self::flush`] would rebuild.
+    pub(super) fn dirty_instances(&self) -> usize {
+        self.regions
+            .values()
+            .map(RegionIndex::dirty_instances)
+            .sum()
     }
 
     /// Rebuilds the changed service instances. Returns the topics that changed since the previous call.
@@ -458,7 +483,7 @@ impl CatalogIndex {
                 Topic::Regions
             }
             (b"claim", [_]) => Topic::Claims,
-            (b"query-name", [_] | [_, _]) => return,
+            (b"query-name", [_] | [_, _]) | (b"writes", []) => return,
             _ if value.is_none() => return,
             _ => return self.reject(record, "the key is not part of the catalog's layout"),
         };

@@ -13,7 +13,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{keys, stamp::Stamp};
+use crate::{keys, model::CheckRecord, stamp::Stamp};
 
 /// The memory of an entry besides its key and value.
 const ENTRY_BYTES: usize = 512;
@@ -57,7 +57,7 @@ impl RecordChange {
     }
 
     /// Orders the changes of one node, so that an instance never appears without its checks.
-    pub(crate) fn rank(&self) -> u8 {
+    fn rank(&self) -> u8 {
         match (keys::kind(self.key.as_bytes()), &self.value) {
             (b"service", None) => 0,
             (b"check", Some(_)) => 1,
@@ -73,13 +73,26 @@ pub(crate) struct Entry {
     /// The number of the channel that it came from. `None` if this gateway made it.
     pub source: Option<u64>,
     pub received: Instant,
+    /// The service instance of a check. Empty for other records.
+    service_id: String,
     sequence: u64,
+}
+
+/// The changes of one node.
+#[derive(Debug, Default)]
+struct NodeChanges {
+    /// Their [ranks](RecordChange::rank) and keys.
+    keys: BTreeSet<(u8, Vec<u8>)>,
+    /// How many of them this gateway has made.
+    own: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     entries: BTreeMap<Vec<u8>, Entry>,
     by_sequence: BTreeMap<u64, Vec<u8>>,
+    by_node: HashMap<String, NodeChanges>,
+    own: usize,
     last_sequence: u64,
     hidden: BTreeSet<Vec<u8>>,
     /// The highest index of any change.
@@ -108,6 +121,46 @@ impl Pending {
     pub(crate) fn after(&self, sequence: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let later = self.by_sequence.range(sequence + 1..);
         later.map(|(sequence, key)| (*sequence, &self.entries[key]))
+    }
+
+    /// Returns the nodes that have changes.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &str> {
+        self.by_node.keys().map(String::as_str)
+    }
+
+    /// Returns the entries of a node, in the order in which the home must get them.
+    pub(crate) fn of_node(&self, node: &str) -> impl Iterator<Item = &Entry> {
+        let keys = self
+            .by_node
+            .get(node)
+            .into_iter()
+            .flat_map(|node| &node.keys);
+        keys.map(|(_, key)| &self.entries[key])
+    }
+
+    /// Returns how many of the changes this gateway has made.
+    pub(crate) fn own_count(&self) -> usize {
+        self.own
+    }
+
+    /// Whether this gateway has made any change of a node.
+    pub(crate) fn has_own(&self, node: &str) -> bool {
+        self.by_node.get(node).is_some_and(|node| node.own > 0)
+    }
+
+    /// Returns the keys under `prefix` of a service instance's hidden checks.
+    pub(crate) fn hidden_checks<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        service_id: &'a str,
+    ) -> impl Iterator<Item = &'a Vec<u8>> {
+        let from = (self.hidden).range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        from.take_while(move |key| key.starts_with(prefix))
+            .filter(|key| {
+                self.entries[*key]
+                    .service_id
+                    .eq_ignore_ascii_case(service_id)
+            })
     }
 
     pub(crate) fn bytes_of(&self, client: u32) -> usize {
@@ -142,7 +195,16 @@ impl Pending {
         *self.bytes_by_client.entry(change.client).or_default() += change.bytes();
         self.by_sequence.insert(self.last_sequence, key.clone());
         self.hidden.insert(key.clone());
+        let node = self.by_node.entry(change.node().to_owned()).or_default();
+        node.keys.insert((change.rank(), key.clone()));
+        node.own += usize::from(source.is_none());
+        self.own += usize::from(source.is_none());
+        let check = match (keys::kind(&key), &change.value) {
+            (b"check", Some(value)) => serde_json::from_str::<CheckRecord>(value).ok(),
+            _ => None,
+        };
         let entry = Entry {
+            service_id: check.map(|check| check.service_id).unwrap_or_default(),
             change: Arc::new(change),
             source,
             received: waiting_since.unwrap_or_else(Instant::now),
@@ -153,13 +215,24 @@ impl Pending {
 
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some(Entry {
-            change, sequence, ..
+            change,
+            sequence,
+            source,
+            ..
         }) = self.entries.remove(key)
         else {
             return;
         };
         self.by_sequence.remove(&sequence);
         self.hidden.remove(key);
+        self.own -= usize::from(source.is_none());
+        if let Some(node) = self.by_node.get_mut(change.node()) {
+            node.keys.remove(&(change.rank(), key.to_vec()));
+            node.own -= usize::from(source.is_none());
+            if node.keys.is_empty() {
+                self.by_node.remove(change.node());
+            }
+        }
         self.bytes -= change.bytes();
         let rest = self.bytes_by_client.remove(&change.client).unwrap_or(0) - change.bytes();
         if rest > 0 {

@@ -347,6 +347,14 @@ impl RegionIndex {
         }
     }
 
+    pub(super) fn dirty_instances(&self) -> usize {
+        let count = |(node, dirty): (&Lowercase, &DirtyInstances)| match self.nodes.get(node) {
+            Some(entry) if dirty.all => entry.services.len(),
+            Some(_) | None => dirty.ids.len(),
+        };
+        self.dirty.iter().map(count).sum()
+    }
+
     /// Rebuilds the instances whose node, service or checks have changed.
     pub(super) fn flush(
         &mut self,

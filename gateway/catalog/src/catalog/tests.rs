@@ -24,7 +24,7 @@ impl Fixture {
                 None => _ = draft.delete(key),
             }
         }
-        let (changes, _) = draft.into_changes(kind, 0).expect("small records");
+        let (changes, _) = draft.changes(kind, 0).expect("small records");
         self.receive(&changes);
         changes
     }
@@ -405,4 +405,42 @@ fn an_index_that_a_failover_discarded_is_recognized() {
         [base, lost, lost + 1].map(is_discarded),
         [false, true, false]
     );
+}
+
+#[test]
+fn replica_never_waits_for_the_index_and_readers_miss_nothing() {
+    let fixture = Fixture::new();
+    let node = |address: &str| json!({"Node": "n1", "Address": address});
+    let service = |number: usize| {
+        let id = format!("web-{number}");
+        let record = json!({"Node": "n1", "ID": id, "Service": "web"});
+        (keys::service("us", "n1", &id), Some(record))
+    };
+    let expect_deferred = |address: &str, count: usize| {
+        assert!(fixture.catalog.is_behind.load(SeqCst));
+        let (instances, index) = fixture
+            .catalog
+            .read(|index| index.region("us").instances("web"));
+        assert!(
+            instances
+                .iter()
+                .all(|instance| instance.address() == address)
+        );
+        assert_eq!(
+            (instances.len(), index as i64),
+            (count, fixture.keyspace.revision().get())
+        );
+        assert!(!fixture.catalog.is_behind.load(SeqCst));
+    };
+    fixture.put(keys::node("us", "n1"), &node("10.0.0.1"));
+
+    // A large revision, a small one with a large effect, and two that meet a reader.
+    fixture.write(&(0..300).map(service).collect::<Vec<_>>());
+    expect_deferred("10.0.0.1", 300);
+    fixture.put(keys::node("us", "n1"), &node("10.0.0.2"));
+    expect_deferred("10.0.0.2", 300);
+    fixture
+        .catalog
+        .read(|_| [300, 301].map(|number| fixture.write(&[service(number)])));
+    expect_deferred("10.0.0.2", 302);
 }

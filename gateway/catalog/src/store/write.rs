@@ -1,29 +1,35 @@
-//! Commits drafts at the home (decision 0060).
+//! Commits drafts at the home (decisions 0060 and 0061).
 //!
 //! Only the guards of a transaction make it safe. [`queues`](super::queues) and [`claims`](super::claims) order the writes
-//! that would conflict, so that each gets its turn.
+//! that would conflict, so that each gets its turn. Those that do not conflict travel in [`groups`](super::groups).
 
 use std::{
-    sync::atomic::Ordering::SeqCst,
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use meridian_engine::Level;
+use meridian_history::Manifest;
 use meridian_home::{
-    Durability, Outcome,
-    cluster::{AppliedTxn, Cluster, Guard, WriteOp},
+    CallError, Durability, Outcome,
+    cluster::{AppliedTxn, Guard, GuardedWrite, WriteOp},
 };
 use meridian_keyspace::{LeaseId, Revision, txn::TXN_OPS_MAX};
-use meridian_runtime::Backoff;
+use meridian_runtime::{Backoff, limits};
 use tokio::time::{timeout, timeout_at};
 
-use super::{CATCH_UP_TIMEOUT, Caller, Store, WRITE_TIMEOUT, claims::Claim, queues::Turn};
+use super::{
+    CATCH_UP_TIMEOUT, Caller, Store, WRITE_TIMEOUT,
+    claims::Claim,
+    groups::{Member, transact_alone},
+    queues::Turn,
+};
 use crate::{
     access,
     draft::Draft,
     error::{Error, Result, ensure},
-    keys, metrics,
+    metrics,
 };
 
 /// A first conflict often means only that the replica was behind.
@@ -31,8 +37,9 @@ const CONFLICTS_BEFORE_A_CLAIM: u32 = 2;
 
 /// A draft that is ready to be sent.
 struct Transaction {
-    guards: Vec<Guard>,
-    ops: Vec<WriteOp>,
+    write: Arc<GuardedWrite>,
+    durability: Durability,
+    is_ranked: bool,
     takes_lock: bool,
     takes_global_lock: bool,
     /// Whether [`access::PROTECTED`] must be stored before it.
@@ -71,7 +78,6 @@ impl Store {
         mut plan: impl FnMut(&mut Draft) -> Result<T, C::Error>,
         claim: &mut Option<Claim>,
     ) -> Result<(T, Revision), C::Error> {
-        let cluster = self.engine.cluster().with_durability(caller.durability());
         let mut deadline = None;
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         let mut level = Level::Serializable;
@@ -104,6 +110,7 @@ impl Store {
             }
             let needs_marker = !was_protected && draft.written().any(|key| caller.protects(key));
             let (takes_lock, takes_global_lock) = (draft.takes_lock, draft.takes_global_lock);
+            let is_ranked = draft.is_ranked;
             let (guards, mut ops) = draft.into_transaction(&self.catalog)?;
             match &mut turn {
                 Some(turn) => turn.keep_only_for(&guards, &ops),
@@ -119,16 +126,17 @@ impl Store {
             if ends_claim {
                 ops.extend(claim.as_ref().map(Claim::deletion));
             }
-            let mut transaction = Transaction {
-                guards,
-                ops,
+            let transaction = Transaction {
+                write: Arc::new(GuardedWrite { guards, ops }),
+                durability: caller.durability(),
+                is_ranked,
                 takes_lock,
                 takes_global_lock,
                 needs_marker,
             };
             let deadline =
                 *deadline.get_or_insert_with(|| tokio::time::Instant::now() + WRITE_TIMEOUT);
-            let response = timeout_at(deadline, self.send(&cluster, &mut transaction))
+            let response = timeout_at(deadline, self.send(&transaction))
                 .await
                 .map_err(|_| Error::TimedOut)??;
             let mut revision = response.header.revision;
@@ -144,7 +152,7 @@ impl Store {
             if conflicts >= CONFLICTS_BEFORE_A_CLAIM
                 && claim.as_ref().is_none_or(Claim::has_expired)
             {
-                let claiming = Box::pin(self.claim(&transaction.guards, claim));
+                let claiming = Box::pin(self.claim(&transaction.write.guards, claim));
                 if let Ok(Ok(claimed)) = timeout_at(deadline, claiming).await {
                     revision = claimed;
                 }
@@ -173,25 +181,22 @@ impl Store {
         true
     }
 
-    async fn send(&self, cluster: &Cluster, transaction: &mut Transaction) -> Result<AppliedTxn> {
+    async fn send(&self, transaction: &Transaction) -> Result<AppliedTxn> {
         // The marker has a transaction of its own, because the client's may have all the operations that etcd allows.
         if transaction.needs_marker {
             Box::pin(self.mark_protected()).await?;
-        }
-        // Without an operation, a member that lags as much as this replica would check the guards by itself, and
-        // confirm a value that has been replaced. This key does not exist.
-        if transaction.ops.is_empty() {
-            transaction.ops.push(WriteOp::Delete {
-                key: keys::PREFIX.into(),
-            });
         }
         let sent = Instant::now();
         if transaction.takes_global_lock {
             ensure!(!self.is_cut_off(), Error::CutOff);
             self.unknown_grants.lock().push(sent);
         }
-        let response = cluster
-            .transact(&transaction.guards, &transaction.ops)
+        let response = self
+            .transact(
+                &transaction.write,
+                transaction.durability,
+                transaction.is_ranked,
+            )
             .await;
         if let Ok(response) = &response
             && response.succeeded
@@ -208,6 +213,26 @@ impl Store {
             self.unknown_grants.lock().retain(|at| *at != sent);
         }
         Ok(response?)
+    }
+
+    /// Sends a write to the home, in a group if it may join one.
+    pub(super) async fn transact(
+        &self,
+        write: &Arc<GuardedWrite>,
+        durability: Durability,
+        is_ranked: bool,
+    ) -> Result<AppliedTxn, CallError> {
+        // Every node's quotas count a revision as one write, and exempt the calls of no client.
+        let quotas = self.engine.quotas();
+        let mut keys = write.ops.iter().map(|op| &op.key()[..]);
+        let may_share = durability == Durability::default()
+            && limits::current_origin().connection != 0
+            && !quotas.covers(Manifest::KEY.as_bytes())
+            && !keys.any(|key| quotas.covers(key));
+        if may_share && let Some(member) = Member::new(write, is_ranked) {
+            return self.groups.transact(member).await;
+        }
+        transact_alone(&self.engine.cluster().with_durability(durability), write).await
     }
 
     /// Stores [`access::PROTECTED`], unless it exists.

@@ -70,6 +70,7 @@ pub(super) async fn fire(request: &ApiRequest) -> Result<Response> {
         for (key, _) in events.into_iter().take(DELETIONS_MAX) {
             draft.delete_unread(key);
         }
+        draft.is_ranked = true;
         draft.put_leased(keys::event(&region, &event.id), to_json(&event), lease);
         Ok(Response::json(&event))
     };

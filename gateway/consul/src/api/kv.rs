@@ -98,6 +98,8 @@ pub(super) fn put_entry(
                 }
                 entry.lock_index = entry.lock_index.wrapping_add(1);
                 sessions::count_lock(draft, &session);
+                // In some recipes each contender locks a key of its own, and the oldest key wins.
+                draft.is_ranked |= stored.indexes.create == 0;
                 draft.takes_lock = true;
                 draft.takes_global_lock |= is_global;
             }

@@ -247,6 +247,7 @@ impl Stamps for Etcd {
             .map(|revision| Stamp {
                 time_ms: time(*revision),
                 author: None,
+                write: None,
             })
             .collect()
     }
