@@ -206,3 +206,24 @@ async fn concurrent_events_all_succeed_and_the_newest_remain() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_ends_although_its_values_exceed_one_request() -> Result<()> {
+    let (_home, gateway) = crate::fixture::single().await?;
+    let consul = gateway.consul;
+    let session = create_session(consul, &json!({})).await?;
+    let value = "x".repeat(450_000);
+    for number in 0..4 {
+        consul
+            .put(&format!("/v1/kv/large/{number}?acquire={session}"), &value)
+            .await?;
+    }
+    consul
+        .put(&format!("/v1/session/destroy/{session}"), "")
+        .await?;
+    for number in 0..4 {
+        let entry = consul.get(&format!("/v1/kv/large/{number}")).await?[0].take();
+        ensure!(entry["Session"].is_null() && text_of(&entry)? == value);
+    }
+    Ok(())
+}

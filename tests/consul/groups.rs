@@ -10,6 +10,7 @@ use meridian_tests::{
     consul::ConsulGateway,
     expect::same,
     gateway::run_cli,
+    plain_http,
     release::Release,
     wan::{Conditions, TcpWan},
 };
@@ -192,4 +193,60 @@ async fn registration_sees_what_its_replica_lacks() -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_leaves_nothing_of_a_concurrent_registration() -> Result<()> {
+    let (_home, _wan, gateway) = start("").await?;
+    let consul = gateway.consul;
+    let race = async |number: usize| {
+        let node = format!("node-{number}");
+        let service = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": "web"}});
+        consul
+            .put("/v1/catalog/register", &service.to_string())
+            .await?;
+        let check = json!({"Node": node, "SkipNodeUpdate": true, "Check": {"Name": "late", "ServiceID": "web"}});
+        let removal = json!({"Node": node, "ServiceID": (["", "web"][number % 2])}).to_string();
+        let register = async {
+            // Some arrive while the removal confirms its replica, and some after its plan.
+            tokio::time::sleep(Duration::from_millis(5 * number as u64)).await;
+            consul
+                .request(Method::PUT, "/v1/catalog/register", &check.to_string())
+                .await
+        };
+        tokio::try_join!(consul.put("/v1/catalog/deregister", &removal), register)
+    };
+    try_join_all((0..WRITERS).map(race)).await?;
+    let checks = consul.get("/v1/health/state/any?consistent").await?;
+    let late = checks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|check| check["Name"] == "late");
+    same("checks without a service", late.count(), 0)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_deletions_work_while_etcd_is_full() -> Result<()> {
+    let (home, _wan, gateway) = start("").await?;
+    let all = async |method: Method| {
+        let paths: Vec<_> = (0..WRITERS)
+            .map(|number| format!("/v1/kv/{number}"))
+            .collect();
+        let requests = paths
+            .iter()
+            .map(|path| gateway.consul.request(method.clone(), path, ""));
+        let responses = try_join_all(requests).await?;
+        anyhow::Ok(
+            responses
+                .iter()
+                .filter(|response| response.status == 200)
+                .count(),
+        )
+    };
+    same("puts", all(Method::PUT).await?, WRITERS)?;
+    let alarm = json!({"action": "ACTIVATE", "memberID": "1", "alarm": "NOSPACE"}).to_string();
+    plain_http::post(home.address(0), "/v3/maintenance/alarm", alarm).await?;
+    same("deletions", all(Method::DELETE).await?, WRITERS)?;
+    same("puts while it is full", all(Method::PUT).await?, 0)
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod protocols;
+mod scale;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},

@@ -326,7 +326,10 @@ async fn changes(
         changes.push(change);
         Ok(())
     };
-    archive.changes(range, after, until, &mut keep).await?;
+    let budget = meridian_history::Budget::new(64 << 20);
+    archive
+        .changes(range, after, until, &budget, &mut keep)
+        .await?;
     Ok(changes)
 }
 

@@ -192,7 +192,7 @@ async function showKeys(next) {
 }
 
 function listing({ key: entries, last }) {
-  const rows = entries.map(({ key, count, value }) => [viewLink(value ? "key" : "list", key), value ? valueCell(value) : h("small.muted", `${count} below`)]);
+  const rows = entries.map(({ key, count, at_least, value }) => [viewLink(value ? "key" : "list", key), value ? valueCell(value) : h("small.muted", `${count}${at_least ? "+" : ""} below`)]);
   const nextPage = () => showKeys({ ...view, command: { list: { after: entries.at(-1).key } } });
   return ["Keys ",
     rows.length ? table(["Name", "Value"], rows) : h("p", "There are none. The history shows deleted ones."),

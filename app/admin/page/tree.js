@@ -75,13 +75,13 @@ function folderItems(prefix) {
   ];
 }
 
-function treeItem(prefix, { key, value, count, title }) {
+function treeItem(prefix, { key, value, count, at_least, title }) {
   const anchor = h("a", { href: fragment(value ? "key" : "list", key, tree.names) }, key.slice(prefix.length));
   if (key === view?.key) anchor.setAttribute("aria-current", "page");
   if (value) return h("li", h("div", anchor));
   const isOpen = tree.expanded.has(key);
   const toggle = h("button", { type: "button", "data-action": "toggle", value: key, "aria-label": "Folder", "aria-expanded": isOpen });
-  return h("li", h("div", toggle, anchor, title && h("span.muted", title), h("small.muted", count)), isOpen && h("ul", folderItems(key)));
+  return h("li", h("div", toggle, anchor, title && h("span.muted", title), h("small.muted", at_least ? `${count}+` : count)), isOpen && h("ul", folderItems(key)));
 }
 
 ACTIONS.toggle = (prefix) => {

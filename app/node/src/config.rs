@@ -92,6 +92,11 @@ pub(super) fn window_bytes(spec: &NodeSpec) -> usize {
     to_usize((memory_bytes(spec) / WINDOW_FRACTION).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
 }
 
+/// The largest response of past revisions that the node takes from etcd in one piece. Decoding it doubles that.
+pub(super) fn history_response_bytes(spec: &NodeSpec) -> usize {
+    to_usize(memory_bytes(spec) / (2 * HISTORY_FRACTION))
+}
+
 pub(super) fn engine_config(spec: &NodeSpec) -> EngineConfig {
     let mut config = EngineConfig {
         quotas: quota_configs(&spec.conf),

@@ -25,14 +25,15 @@ use meridian_admin::server::{KeysAction, Operator, Requester};
 use meridian_catalog::store::Store;
 use meridian_conf::{Conf, ProtocolTable};
 use meridian_engine::{Admission, Level, Mode, Reader};
+use meridian_etcd_api::{Method, etcdserverpb as pb};
 use meridian_frontend::{Frontend, SpaceRequest};
 use meridian_history::{
-    Author, Error, EtcdKeys, EtcdPast, Job, Past, Permissions, Prefixed, RESERVED, Selection,
-    Space, Stamps,
+    Author, Budget, Error, EtcdKeys, EtcdPast, Job, Past, Permissions, Prefixed, RESERVED,
+    Selection, Space, Stamps,
     protocol::{Command, HistoryRequest, Line, Names},
 };
 use meridian_home::cluster::{Cluster, Credentials, RangeRead};
-use meridian_keyspace::Revision;
+use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::{
     TaskGroup,
     audit::{AUTHOR, Entry, Event},
@@ -47,13 +48,18 @@ use tokio::{
 use turns::{DeveloperTurns, Turn};
 
 use crate::{
-    config,
+    NodeSpec, config,
     protocols::{PROTOCOLS, key_names},
     status::Components,
 };
 
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 1 << 20;
+
+/// The fractions of the node's memory for the requests of all operators, and of all developers. They are separate, so that
+/// no developer can keep an operator from an undo.
+const OPERATORS_FRACTION: usize = 4;
+const DEVELOPERS_FRACTION: usize = 16;
 
 /// How long a request waits for the home's revision to reach the replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,6 +79,8 @@ struct Keys {
     /// Held during an undo, which has several states of its keys in memory.
     undoing: Mutex<()>,
     developers: DeveloperTurns,
+    operators_budget: Budget,
+    developers_budget: Budget,
     /// The node's own login, if it has one.
     own: Cluster,
     /// Whether a call without a token is anonymous. A mirror's client certificate can name a user.
@@ -80,13 +88,21 @@ struct Keys {
 }
 
 /// Returns the handler. It has its own thread, so that a long history delays no client.
-pub(crate) fn action(conf: &Conf, node: &Arc<Components>, tasks: &TaskGroup) -> Result<KeysAction> {
+pub(crate) fn action(
+    spec: &NodeSpec,
+    node: &Arc<Components>,
+    tasks: &TaskGroup,
+) -> Result<KeysAction> {
+    let conf = &spec.conf;
+    let memory = config::to_usize(config::memory_bytes(spec));
     let engine = &node.engine;
     let keys = Arc::new(Keys {
         conf: Arc::new(conf.clone()),
         node: node.clone(),
         undoing: Mutex::default(),
         developers: DeveloperTurns::default(),
+        operators_budget: Budget::new(memory / OPERATORS_FRACTION),
+        developers_budget: Budget::new(memory / DEVELOPERS_FRACTION),
         own: match config::home_login(conf)? {
             Some(login) => Cluster::new(engine.home().clone(), Some(login)),
             None => engine.cluster().clone(),
@@ -371,13 +387,7 @@ impl Keys {
                     engine.scope()
                 )));
             } else if checks_ranges {
-                cluster
-                    .range(RangeRead {
-                        limit: 1,
-                        keys_only: true,
-                        ..RangeRead::of(range.clone())
-                    })
-                    .await?;
+                check_readable(&cluster, range).await?;
             }
         }
         let _turn = match request.command {
@@ -386,6 +396,7 @@ impl Keys {
         };
         let now = self.catch_up().await?;
         let replica = Arc::new(ReplicaPast(engine.clone()));
+        let replica_keys = replica.keyspace()?;
         let readable_key = developer.and_then(Developer::first_readable_key);
         let key = readable_key.unwrap_or(ranges[0].span().start);
         let key = key.max(&[0][..]).to_vec();
@@ -410,6 +421,11 @@ impl Keys {
             space: &*space,
             selection,
             permissions: developer.map(|developer| developer as &dyn Permissions),
+            replica: replica_keys,
+            budget: match developer {
+                Some(_) => &self.developers_budget,
+                None => &self.operators_budget,
+            },
             sources,
             stamps,
             cluster,
@@ -518,6 +534,24 @@ impl Keys {
             }
         }
     }
+}
+
+/// Fails unless etcd lets a login read all of `range`. etcd also checks a branch that does not run, and a real read would
+/// count all keys, whatever its limit.
+async fn check_readable(cluster: &Cluster, range: &KeyRange) -> Result<(), Error> {
+    let read = RangeRead {
+        limit: 1,
+        keys_only: true,
+        ..RangeRead::of(range.clone())
+    };
+    let request = pb::TxnRequest {
+        failure: vec![pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestRange(read.request())),
+        }],
+        ..pb::TxnRequest::default()
+    };
+    let _: pb::TxnResponse = cluster.call(Method::KvTxn, &request).await?;
+    Ok(())
 }
 
 fn not_served(name: &str) -> Error {

@@ -189,6 +189,7 @@ async fn connect(spec: &NodeSpec, tasks: &TaskGroup) -> Result<Upstream> {
         let home = conf.home.as_ref().context(WITNESS)?;
         let config = RemoteConfig {
             forwards_clients: config::forwards_clients(conf),
+            history_bytes_max: config::history_response_bytes(spec),
             ..remote_config(home).context("cannot use [home]")?
         };
         let home = RemoteHome::connect(config, tasks).context("cannot use [home]")?;
@@ -475,7 +476,7 @@ fn start_admin(
         actions.push((RECOVER_PATH, moves::recover(driver, tasks)));
     }
     actions.push((logins::PATH, logins::action(node.catalog.as_ref(), tasks)));
-    let keys = keys::action(&spec.conf, node, tasks)?;
+    let keys = keys::action(spec, node, tasks)?;
     // Start this after all certificates are loaded, so that its first expiry check covers them all.
     metrics.start_upkeep(tasks);
     let admin = server::serve(ports, access, node.routes(metrics, actions, keys))

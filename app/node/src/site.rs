@@ -40,6 +40,7 @@ pub(super) async fn start(
         let config = RemoteConfig {
             local_socket: local_socket(site),
             connector: spec.connector(home),
+            history_bytes_max: crate::config::history_response_bytes(spec),
             ..remote_config(home)?
         };
         let clients = RemoteConfig {

@@ -64,6 +64,7 @@ const PAGE_KEYS_MAX: i64 = 50_000;
 pub(super) struct NodeClient {
     pub(super) pool: Arc<Pool>,
     pub(super) call_timeout: Duration,
+    pub(super) history_bytes_max: usize,
     pub(super) login: Option<Arc<Login>>,
     requires_leader: bool,
     /// Stops the pool's tasks, which would otherwise keep their connections and health checks forever.
@@ -74,6 +75,7 @@ impl NodeClient {
     pub(super) fn new(
         pool: Arc<Pool>,
         call_timeout: Duration,
+        history_bytes_max: usize,
         credentials: Option<Credentials>,
         tasks: DropGuard,
     ) -> Self {
@@ -81,6 +83,7 @@ impl NodeClient {
         Self {
             pool,
             call_timeout,
+            history_bytes_max,
             login,
             requires_leader: true,
             _tasks: Arc::new(tasks),

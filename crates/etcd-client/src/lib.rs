@@ -82,6 +82,8 @@ pub struct RemoteConfig {
     /// Whether to log in for the members' status if etcd's authentication requires that. A client of one member whose owner
     /// requests the status itself saves that login. [`Home::describe`] then lacks the version, the revision and the alarms.
     pub reads_status: bool,
+    /// A watch of past revisions asks for a larger response in fragments, and passes them on one by one.
+    pub history_bytes_max: usize,
 }
 
 impl RemoteConfig {
@@ -100,6 +102,7 @@ impl RemoteConfig {
             credentials: None,
             forwards_clients: false,
             reads_status: true,
+            history_bytes_max: usize::MAX,
         }
     }
 }
@@ -150,6 +153,7 @@ impl RemoteHome {
         let client = NodeClient::new(
             pool.clone(),
             call_timeout,
+            config.history_bytes_max,
             credentials,
             tasks.token().drop_guard(),
         );

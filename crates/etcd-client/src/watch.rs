@@ -1,7 +1,7 @@
 //! One watch on etcd, with its events grouped by revision.
 //!
-//! etcd sends up to 1,000 revisions in one response, and fails if that exceeds 2 GiB. Only then does a watch
-//! request fragments, because etcd takes quadratic time to split a response.
+//! etcd sends up to 1,000 revisions in one response, and fails if that exceeds 2 GiB. Only then, or if a response is
+//! too large for this node's memory, does a watch request fragments, because etcd takes quadratic time to split a response.
 
 use std::{
     sync::{
@@ -69,7 +69,7 @@ pub(super) struct HomeWatch {
     replies: Replies,
     /// Whether revisions up to `head` are still to come. `replies` then tolerates a silent member for longer.
     is_catching_up: Arc<AtomicBool>,
-    /// The events of a fragmented response so far. `None` unless this watch has requested fragments.
+    /// The events of the last revision in a fragment, which the next one may continue. `None` unless this watch has requested fragments.
     fragments: Option<Vec<Event>>,
     /// Whether to open the watch again before the next response, with fragments if it has none, and vice versa.
     must_switch: bool,
@@ -117,17 +117,22 @@ impl HomeWatch {
         fragment: bool,
     ) -> Result<Self, WatchError> {
         let all = KeySpan::ALL.to_owned();
+        let history_bytes_max = if fragment {
+            usize::MAX
+        } else {
+            client.history_bytes_max
+        };
         let (range, bytes_max, consumer, expected) = match kind {
             WatchKind::Log { response_bytes_max } => {
                 (&all, *response_bytes_max, Consumer::Node, from)
             }
             WatchKind::AllKeys => (
                 &all,
-                usize::MAX,
+                history_bytes_max,
                 Consumer::Client,
                 from.max(EMPTY_REVISION.next()),
             ),
-            WatchKind::Range(range) => (range, usize::MAX, Consumer::Client, from),
+            WatchKind::Range(range) => (range, history_bytes_max, Consumer::Client, from),
         };
         let (key, range_end) = range.to_wire();
         let create = stream::iter([encode_request(RequestUnion::CreateRequest(
@@ -210,7 +215,11 @@ impl HomeWatch {
         {
             fragments.append(&mut batch.events);
             if batch.is_fragment {
-                return Ok(Vec::new());
+                let last = fragments.last().map(|event| event.record.mod_revision());
+                let complete =
+                    fragments.partition_point(|event| Some(event.record.mod_revision()) < last);
+                let events = fragments.drain(..complete).collect();
+                return self.sequencer.group(events, convert);
             }
             (batch.events, self.must_switch) = (std::mem::take(fragments), true);
         }
@@ -220,10 +229,14 @@ impl HomeWatch {
         self.sequencer.group(batch.events, convert)
     }
 
-    /// Whether etcd could not send a response. A watch with a size limit would not accept it in fragments either.
+    /// Whether etcd could not send a response, or this node has refused it. A log with a size limit would not accept it in
+    /// fragments either.
     fn needs_fragments(&self, error: &WatchError) -> bool {
-        !matches!(self.kind, WatchKind::Log { response_bytes_max } if response_bytes_max < usize::MAX)
-            && matches!(error, WatchError::Call(error) if error.code == Code::ResourceExhausted && error.message.contains("message"))
+        let is_unsent = matches!(error, WatchError::Call(error) if error.code == Code::ResourceExhausted && error.message.contains("message"));
+        match self.kind {
+            WatchKind::Log { response_bytes_max } => is_unsent && response_bytes_max == usize::MAX,
+            WatchKind::AllKeys | WatchKind::Range(_) => is_unsent || is_too_large(error),
+        }
     }
 
     pub(super) async fn next_commits(&mut self) -> Result<Vec<Commit>, WatchError> {

@@ -74,10 +74,13 @@ impl Choice {
         shared::read(job, coverage, &revisions, &mut keep).await?;
         for (revision, number) in self.writes() {
             if let Some(number) = number
-                && !self.manifests.contains_key(&revision)
+                && !self
+                    .manifests
+                    .get(&revision)
+                    .is_some_and(|manifest| manifest.has_write(number))
             {
                 return Err(Error::Other(format!(
-                    "the write {revision}.{number} is unknown: that revision has only one write, or it is compacted. Give {revision}"
+                    "the write {revision}.{number} is unknown: that revision has fewer writes, or it is compacted. Name a single key, and give {revision}"
                 )));
             }
         }

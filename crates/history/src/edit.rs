@@ -6,7 +6,6 @@ use meridian_runtime::escape;
 use crate::{
     etcd::CHANGED_MEANWHILE,
     job::Job,
-    past::STATE_BYTES_MAX,
     point::format_revisions,
     protocol::{Content, Line, SHOWN_BYTES_MAX, Write},
     space::{Edit, Error, Item},
@@ -105,10 +104,12 @@ async fn current(job: &Job<'_>) -> Result<Option<Item>, Error> {
             "prefix: this command takes one key".to_owned(),
         ));
     }
+    if let Some(tree) = job.space.tree() {
+        let name = &job.selection.name;
+        return Ok(tree.get(name).filter(|_item| job.selects(name)));
+    }
     let ranges = job.space.ranges(&job.selection);
-    let mut items = job
-        .items(&ranges, job.now, &mut { STATE_BYTES_MAX })
-        .await?;
+    let mut items = job.items(&ranges, job.now, &mut job.budget.room()).await?;
     Ok(items.remove(&job.selection.name))
 }
 

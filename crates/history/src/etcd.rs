@@ -12,6 +12,7 @@ use meridian_macros::async_trait;
 use tokio::time::timeout;
 
 use crate::{
+    budget::Budget,
     past::{Past, PastError, Reach, Stamp, Visitor},
     space::{Edit, Error, Item, Ownership, Selection, Space, Written, runs},
     versions::{Former, Versions},
@@ -61,6 +62,7 @@ impl Past for EtcdPast {
         range: &KeyRange,
         after: Revision,
         until: Revision,
+        _: &Budget,
         visit: Visitor<'_, (Change, Stamp)>,
     ) -> Result<(), PastError> {
         let failed = |error| match error {
@@ -141,6 +143,18 @@ type FindClaim = dyn Fn(&[u8]) -> Option<Claim> + Send + Sync;
 impl Space for EtcdKeys {
     fn ranges(&self, selection: &Selection) -> Vec<KeyRange> {
         vec![selection.range(&[])]
+    }
+
+    fn shown_ranges(&self, selection: &Selection) -> Vec<KeyRange> {
+        let (range, reserved) = (selection.range(&[]), KeyRange::prefix(RESERVED));
+        if self.shows_reserved || !selection.is_prefix || !RESERVED.starts_with(&selection.name) {
+            return vec![range];
+        }
+        let (start, end) = range.to_wire();
+        vec![
+            KeyRange::from_wire(start, RESERVED),
+            KeyRange::from_wire(reserved.to_wire().1, end),
+        ]
     }
 
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {

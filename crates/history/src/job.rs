@@ -1,19 +1,20 @@
 //! One request's view of the past. Each revision comes from the first source that has it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
 
 use meridian_advice::Advice;
 use meridian_home::cluster::Cluster;
-use meridian_keyspace::{Change, KeyRange, Record, Revision};
+use meridian_keyspace::{Change, KeyRange, Record, Revision, SharedKeyspace};
 use meridian_runtime::{escape, escape_lines, unix_time};
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{sync::mpsc, task::yield_now, time::timeout};
 
 use crate::{
-    past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps},
+    budget::{Budget, ITEM_BYTES, Room},
+    past::{NOW, Past, PastError, Reach, Stamp, Stamps, Visitor},
     permissions::{Operation, Permissions},
     point::{CLOCK_TOLERANCE_MS, Point, format_time},
     protocol::{Content, KeyChange, Line, SHOWN_BYTES_MAX, Value},
-    space::{Edit, Error, Item, Selection, Space},
+    space::{Edit, Error, Item, Selection, Space, Tree, TreeEntry},
 };
 
 /// The most keys of one revision that are in memory at once.
@@ -25,6 +26,9 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// A client that reads nothing for this long loses its turn.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The entries that are taken from a [`Tree`] at once.
+const TREE_BATCH: usize = 256;
+
 pub(crate) type Items = BTreeMap<Vec<u8>, Item>;
 
 /// Everything that a request needs.
@@ -35,6 +39,10 @@ pub struct Job<'a> {
     pub selection: Selection,
     /// What a developer may do. `None` for an operator.
     pub permissions: Option<&'a dyn Permissions>,
+    /// The present keys.
+    pub replica: Arc<SharedKeyspace>,
+    /// The memory that it shares with other requests.
+    pub budget: &'a Budget,
     /// The sources of the past, fastest first. The first is the replica, whose records take no additional memory.
     pub sources: Vec<Arc<dyn Past>>,
     /// The times and authors that the sources lack, fastest first. The first are the replica's.
@@ -125,25 +133,6 @@ pub(crate) fn reached(parts: &[(&dyn Past, Reach)], after: Revision) -> Revision
         }
     }
     end
-}
-
-/// Returns the keys at `revision`, and takes their size from `room`.
-pub(crate) async fn records(
-    source: &dyn Past,
-    ranges: &[KeyRange],
-    revision: Revision,
-    room: &mut usize,
-) -> Result<Vec<Record>, PastError> {
-    let mut records = Vec::new();
-    let mut keep = |record: Record| {
-        *room = (room.checked_sub(record.encoded().len())).ok_or(PastError::TooLarge)?;
-        records.push(record);
-        Ok(())
-    };
-    for range in ranges {
-        source.keys_at(range, revision, &mut keep).await?;
-    }
-    Ok(records)
 }
 
 impl Job<'_> {
@@ -304,20 +293,95 @@ impl Job<'_> {
         }
     }
 
+    /// Returns `source`, and the slower ones. They take over if it has dropped a revision since it reported its reach, as a
+    /// busy node's replica does all the time.
+    fn sources_from<'s>(
+        &'s self,
+        source: &'s dyn Past,
+    ) -> impl Iterator<Item = &'s dyn Past> + Send {
+        let all = self.sources.iter().map(|source| &**source);
+        all.skip_while(move |other| other.name() != source.name())
+    }
+
+    /// Returns the keys at `revision`, and takes their memory from `room`.
+    pub(crate) async fn records(
+        &self,
+        source: &dyn Past,
+        ranges: &[KeyRange],
+        revision: Revision,
+        room: &mut Room<'_>,
+    ) -> Result<Vec<Record>, PastError> {
+        let before = room.taken();
+        'sources: for source in self.sources_from(source) {
+            let is_replica = source.name() == self.sources[0].name();
+            let mut records = Vec::new();
+            for range in ranges {
+                let mut keep = |record: Record| {
+                    room.take(
+                        ITEM_BYTES
+                            + if is_replica {
+                                record.key().len()
+                            } else {
+                                record.encoded().len()
+                            },
+                    )?;
+                    records.push(record);
+                    Ok(())
+                };
+                match source.keys_at(range, revision, &mut keep).await {
+                    Err(PastError::OutOfReach(_)) => {
+                        room.release(room.taken() - before);
+                        continue 'sources;
+                    }
+                    result => result?,
+                }
+            }
+            return Ok(records);
+        }
+        Err(PastError::OutOfReach(revision))
+    }
+
+    /// Like [`Past::changes`], with the slower sources in reserve.
+    pub(crate) async fn changes(
+        &self,
+        source: &dyn Past,
+        range: &KeyRange,
+        Reach {
+            first: mut after,
+            last,
+        }: Reach,
+        visit: Visitor<'_, (Change, Stamp)>,
+    ) -> Result<(), PastError> {
+        for source in self.sources_from(source) {
+            let first = after;
+            let mut each = |(change, stamp): (Change, Stamp)| {
+                let revision = change.revision;
+                visit((change, stamp))?;
+                after = revision;
+                Ok(())
+            };
+            match source
+                .changes(range, first, last, self.budget, &mut each)
+                .await
+            {
+                Err(PastError::OutOfReach(_)) => {}
+                result => return result,
+            }
+        }
+        Err(PastError::OutOfReach(after))
+    }
+
     /// Returns the selected items that `ranges` held at `revision`, and takes their memory from `room`.
     pub(crate) async fn items(
         &self,
         ranges: &[KeyRange],
         revision: Revision,
-        room: &mut usize,
+        room: &mut Room<'_>,
     ) -> Result<Items, Error> {
         let coverage = self.coverage(revision, revision).await;
         let source = coverage.source_at(revision);
         let source = source.ok_or_else(|| coverage.missing(revision))?;
-        let is_shared = source.name() == self.sources[0].name();
-        let mut own = STATE_BYTES_MAX;
-        let room = if is_shared { &mut own } else { room };
-        let records = records(source, ranges, revision, room).await?;
+        let records = self.records(source, ranges, revision, room).await?;
         let mut items = Items::new();
         self.space.items(revision, records, &mut |name, item| {
             if items.len() <= ITEMS_MAX && self.selects(&name) {
@@ -331,33 +395,74 @@ impl Job<'_> {
         }
     }
 
-    /// Visits the selected items that the replica has now.
+    /// Visits the selected items that the replica has now. They come in runs that are ordered by name, and a `Break` skips
+    /// the rest of a run.
     pub(crate) async fn scan(
         &self,
-        visit: &mut (dyn FnMut(Vec<u8>, Item) + Send),
+        visit: &mut (dyn FnMut(Vec<u8>, Item) -> ControlFlow<()> + Send),
     ) -> Result<(), Error> {
         let mut visit_selected = |name: Vec<u8>, item: Item| {
             if self.selects(&name) {
-                visit(name, item);
+                visit(name, item)
+            } else {
+                ControlFlow::Continue(())
             }
         };
-        let replica = &*self.sources[0];
-        let ranges = self.space.ranges(&self.selection);
-        if self.space.needs_all_keys() {
-            let records = records(replica, &ranges, self.now, &mut { usize::MAX }).await?;
-            self.space.items(self.now, records, &mut visit_selected);
-        } else {
-            let mut visit_record = |record: Record| {
-                if let Some((name, item)) = self.space.item(&record) {
-                    visit_selected(name, item);
-                }
-                Ok(())
-            };
-            for range in &ranges {
-                replica.keys_at(range, self.now, &mut visit_record).await?;
+        if let Some(tree) = self.space.tree() {
+            let _ = self.scan_tree(tree, &mut visit_selected).await;
+            return Ok(());
+        }
+        // The error ends the read.
+        let mut visit_record = |record: Record| match self
+            .space
+            .item(&record)
+            .map(|(name, item)| visit_selected(name, item))
+        {
+            Some(ControlFlow::Break(())) => Err(PastError::TooLarge),
+            Some(ControlFlow::Continue(())) | None => Ok(()),
+        };
+        for range in self.space.shown_ranges(&self.selection) {
+            match self.sources[0]
+                .keys_at(&range, self.now, &mut visit_record)
+                .await
+            {
+                Err(PastError::TooLarge) => {}
+                result => result?,
             }
         }
         Ok(())
+    }
+
+    async fn scan_tree(
+        &self,
+        tree: &dyn Tree,
+        visit: &mut (dyn FnMut(Vec<u8>, Item) -> ControlFlow<()> + Send),
+    ) -> ControlFlow<()> {
+        let name = &self.selection.name;
+        let top = name.strip_suffix(b"/").unwrap_or(name);
+        let own = if top.is_empty() { b"/" } else { top };
+        if let Some(item) = tree.get(own) {
+            visit(own.to_vec(), item)?;
+        }
+        // The open folders, each with the last name that was taken from it, and the entries that are left of those.
+        let open = |folder| (folder, Vec::new(), Vec::new().into_iter());
+        let mut folders =
+            Vec::from_iter(self.selection.is_prefix.then(|| open([top, b"/"].concat())));
+        while let Some((folder, after, left)) = folders.last_mut() {
+            match left.next() {
+                Some((name, TreeEntry::Item(item))) => visit(name, item)?,
+                Some((name, TreeEntry::Folder)) => folders.push(open(name)),
+                None => {
+                    let entries = tree.entries(folder, after, TREE_BATCH);
+                    match entries.last() {
+                        Some((last, _)) => (*after, *left) = (last.clone(), entries.into_iter()),
+                        None => _ = folders.pop(),
+                    }
+                    yield_now().await;
+                }
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     /// Visits the selected edits in one range, oldest first.
@@ -367,22 +472,23 @@ impl Job<'_> {
         parts: &[(&dyn Past, Reach)],
         visit: &mut (dyn FnMut(Revision, Stamp, Edit) -> Result<(), PastError> + Send),
     ) -> Result<(), Error> {
+        let mut room = self.budget.room();
         let mut decode = None;
         let mut after = Revision::ZERO;
         for (source, part) in parts {
             let decode = match &mut decode {
                 Some(decode) if after == part.first => decode,
-                other => other.insert(self.space.decoder(
-                    part.first,
-                    if self.space.needs_all_keys() {
-                        records(*source, std::slice::from_ref(range), part.first, &mut {
-                            STATE_BYTES_MAX
-                        })
-                        .await?
-                    } else {
-                        Vec::new()
-                    },
-                )),
+                other => {
+                    *other = None;
+                    room.release(room.taken());
+                    let ranges = self
+                        .space
+                        .needs_all_keys()
+                        .then_some(range)
+                        .map_or(&[][..], std::slice::from_ref);
+                    let records = self.records(*source, ranges, part.first, &mut room).await?;
+                    other.insert(self.space.decoder(part.first, records))
+                }
             };
             let mut each = |(change, stamp): (Change, Stamp)| {
                 // A compaction has overtaken the read. The key would seem to be new, and an undo would delete it.
@@ -406,9 +512,7 @@ impl Job<'_> {
                 }
                 Ok(())
             };
-            source
-                .changes(range, part.first, part.last, &mut each)
-                .await?;
+            self.changes(*source, range, *part, &mut each).await?;
             after = part.last;
         }
         Ok(())

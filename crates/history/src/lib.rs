@@ -5,10 +5,12 @@
 //! Its caller checks the permission to read. Writes are ordinary calls, which etcd checks.
 //! For a developer, the job also applies [`Permissions`] to each name.
 
+mod budget;
 mod choice;
 mod content;
 mod edit;
 mod etcd;
+mod folders;
 mod job;
 mod look;
 mod owners;
@@ -23,20 +25,23 @@ mod timelines;
 mod undo;
 mod versions;
 
+pub use budget::{Budget, ITEM_BYTES, OverBudget, Room};
 pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded, write_with_versions};
 pub use job::Job;
 pub use meridian_runtime::audit::Author;
-pub use past::{NOW, Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
+pub use past::{NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
 pub use permissions::{Operation, Permissions};
 pub use point::Point;
 pub use shared::Manifest;
-pub use space::{Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
+pub use space::{
+    Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree, TreeEntry, Written,
+};
 pub use versions::{Former, Versions};
 
 /// Answers a request. Returns its last line, which the caller sends.
 pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {
     match command {
-        protocol::Command::List { after } => look::list(job, after).await,
+        protocol::Command::List { after } => folders::list(job, after).await,
         protocol::Command::Search { text } => search::run(job, text).await,
         protocol::Command::Export => search::export(job).await,
         protocol::Command::History { since, until } => {

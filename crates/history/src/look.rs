@@ -1,100 +1,136 @@
-//! Lists keys and their changes.
+//! Lists the changes of keys.
 
 use std::collections::BTreeMap;
 
 use meridian_keyspace::Revision;
-use meridian_runtime::{escape, unescape};
 
 use crate::{
-    job::{Job, reached, records},
-    past::{PastError, Reach, Stamp},
+    budget::Room,
+    job::{Job, reached},
+    past::{Past, PastError, Reach, Stamp},
     point::Point,
     protocol::Line,
     shared,
-    space::{Edit, Error, Item},
+    space::{Edit, Error},
     timelines::Timelines,
 };
 
-/// Older changes are left out when the newer ones have this size.
-const HISTORY_BYTES_MAX: usize = 256 << 20;
+/// The newest changes take at most this fraction of the budget. While an interval is read, its changes take as much again.
+const BUDGET_FRACTION: usize = 4;
 
-/// Sends the first names after `after`. All names that continue with the same text and a slash are one folder.
-pub(crate) async fn list(job: &Job<'_>, after: &str) -> Result<Line, Error> {
-    let prefix = &job.selection.name;
-    let after = unescape(after);
-    let mut entries = BTreeMap::<Vec<u8>, (u64, Option<Item>)>::new();
-    let mut more = false;
-    // Returns whether the name is beyond the page.
-    let mut add = |mut name: Vec<u8>, item| {
-        if !job.selects(&name) {
-            return false;
-        }
-        let Some(rest) = name.strip_prefix(&prefix[..]) else {
-            return false;
-        };
-        let slash = rest.iter().position(|byte| *byte == b'/');
-        name.truncate(slash.map_or(usize::MAX, |slash| prefix.len() + slash + 1));
-        if name > after {
-            let entry = entries.entry(name.clone()).or_default();
-            *entry = (entry.0 + 1, slash.is_none().then_some(item));
-        }
-        let dropped = (entries.len() > job.limit).then(|| entries.pop_last());
-        more |= dropped.is_some();
-        dropped.flatten().is_some_and(|(last, _)| last == name)
-    };
-    let replica = &*job.sources[0];
-    let ranges = job.space.ranges(&job.selection);
-    if job.space.needs_all_keys() {
-        let records = records(replica, &ranges, job.now, &mut { usize::MAX }).await?;
-        job.space
-            .items(job.now, records, &mut |name, item| _ = add(name, item));
-    } else {
-        let mut visit = |record| match job.space.item(&record).map(|(name, item)| add(name, item)) {
-            Some(true) => Err(PastError::TooLarge),
-            _ => Ok(()),
-        };
-        for range in &ranges {
-            match replica.keys_at(range, job.now, &mut visit).await {
-                Err(PastError::TooLarge) => {}
-                result => result?,
-            }
-        }
-    }
-    for (name, (count, item)) in entries {
-        let value = item.map(|item| job.value(&item));
-        job.send(Line::Key {
-            key: escape(&name),
-            count,
-            value,
-        })
-        .await?;
-    }
-    Ok(Line::End { more })
-}
+/// The length of the first interval that is read, and how much longer each older one is.
+const INTERVAL_REVISIONS_MIN: i64 = 1024;
+const INTERVAL_GROWTH: i64 = 16;
 
-/// The newest of the changes that were added, within a number and [`HISTORY_BYTES_MAX`].
-#[derive(Default)]
-struct NewestChanges {
+/// An interval is divided if it has this many more revisions with changes than are wanted. etcd sends 1,000 at a time, and
+/// reads the whole rest of its history for each such batch.
+const SURPLUS_REVISIONS_MAX: usize = 2000;
+
+/// The newest of the changes that were added, within the job's limit and its memory.
+struct NewestChanges<'a> {
     /// By their revision, and then the order in which they were added.
     changes: BTreeMap<(Revision, usize), (Stamp, Edit)>,
-    bytes: usize,
+    room: Room<'a>,
+    bytes_max: usize,
+    limit: usize,
     added: usize,
 }
 
-impl NewestChanges {
-    fn add(&mut self, revision: Revision, stamp: Stamp, edit: Edit, limit: usize) {
-        self.bytes += edit.bytes();
+impl<'a> NewestChanges<'a> {
+    fn new(job: &Job<'a>) -> Self {
+        Self {
+            changes: BTreeMap::new(),
+            room: job.budget.room(),
+            bytes_max: job.budget.total() / BUDGET_FRACTION,
+            limit: job.limit,
+            added: 0,
+        }
+    }
+
+    fn add(&mut self, revision: Revision, stamp: Stamp, edit: Edit) -> Result<(), PastError> {
+        self.room.take(edit.bytes())?;
         self.added += 1;
         self.changes.insert((revision, self.added), (stamp, edit));
-        while (self.changes.len() > limit || self.bytes > HISTORY_BYTES_MAX)
+        while (self.changes.len() > self.limit
+            || self.changes.len() > 1 && self.room.taken() > self.bytes_max)
             && let Some((_, (_, oldest))) = self.changes.pop_first()
         {
-            self.bytes -= oldest.bytes();
+            self.room.release(oldest.bytes());
         }
+        Ok(())
     }
 
     fn omitted(&self) -> usize {
         self.added - self.changes.len()
+    }
+
+    /// Reads `parts` backwards, in growing intervals, until it has enough. Returns whether it has read them all.
+    async fn read(&mut self, job: &Job<'a>, parts: &[(&dyn Past, Reach)]) -> Result<bool, Error> {
+        let mut unread = parts.to_vec();
+        let mut length = INTERVAL_REVISIONS_MIN;
+        let mut growth = INTERVAL_GROWTH;
+        while self.omitted() == 0
+            && let Some((source, whole)) = unread.pop()
+        {
+            let is_divisible = !source.replays() && !job.space.needs_all_keys();
+            let mut part = whole;
+            if is_divisible {
+                part.first = whole
+                    .first
+                    .max(Revision::new((whole.last.get() - length).max(0)));
+            }
+            let revisions = part.last.get() - part.first.get();
+            let may_divide = is_divisible && revisions > INTERVAL_REVISIONS_MIN;
+            let Some(mut found) = Self::of_interval(job, (source, part), may_divide).await? else {
+                unread.push((source, whole));
+                (length, growth) = ((revisions / 4).max(INTERVAL_REVISIONS_MIN), 1);
+                continue;
+            };
+            self.added += found.omitted();
+            for ((revision, _), (stamp, edit)) in std::mem::take(&mut found.changes) {
+                found.room.release(edit.bytes());
+                self.add(revision, stamp, edit)?;
+            }
+            if whole.first < part.first {
+                unread.push((
+                    source,
+                    Reach {
+                        last: part.first,
+                        ..whole
+                    },
+                ));
+            }
+            length = length.saturating_mul(growth);
+        }
+        Ok(unread.is_empty())
+    }
+
+    /// Returns `None` if the interval has far more changes than are wanted, and `may_divide`.
+    async fn of_interval(
+        job: &Job<'a>,
+        part: (&dyn Past, Reach),
+        may_divide: bool,
+    ) -> Result<Option<Self>, Error> {
+        let mut found = Self::new(job);
+        let mut last = Revision::ZERO;
+        let mut revisions = 0;
+        let mut is_too_long = false;
+        for range in job.space.ranges(&job.selection) {
+            let mut keep = |revision, stamp, edit| {
+                revisions += usize::from(std::mem::replace(&mut last, revision) != revision);
+                is_too_long = may_divide && revisions > job.limit + SURPLUS_REVISIONS_MAX;
+                if is_too_long {
+                    return Err(PastError::TooLarge);
+                }
+                found.add(revision, stamp, edit)
+            };
+            let result = job.walk(&range, &[part], &mut keep).await;
+            if is_too_long {
+                return Ok(None);
+            }
+            result?;
+        }
+        Ok(Some(found))
     }
 }
 
@@ -121,21 +157,10 @@ pub(crate) async fn history(
     let coverage = job.coverage(after, until).await;
     let parts = coverage.parts(after, until);
 
-    let mut newest = NewestChanges::default();
-    // Older parts come from slower sources, and are read only while the newer ones have too few changes.
-    let mut unread = parts.len();
-    while unread > 0 && newest.omitted() == 0 {
-        unread -= 1;
-        let mut keep = |revision, stamp, edit| {
-            newest.add(revision, stamp, edit, job.limit);
-            Ok(())
-        };
-        for range in job.space.ranges(&job.selection) {
-            job.walk(&range, &parts[unread..=unread], &mut keep).await?;
-        }
-    }
+    let mut newest = NewestChanges::new(job);
+    let has_read_all = newest.read(job, &parts).await?;
     let mut shows_versions = false;
-    if unread == 0
+    if has_read_all
         && reached(&parts, after) < until
         && let Some(timelines) = Timelines::read(job).await?
     {
@@ -143,7 +168,7 @@ pub(crate) async fn history(
             let revision = change.revision;
             let is_read = |(_, part): &(_, Reach)| part.first < revision && revision <= part.last;
             if after < revision && revision <= until && !parts.iter().any(is_read) {
-                newest.add(revision, change.stamp, change.edit, job.limit);
+                newest.add(revision, change.stamp, change.edit)?;
                 shows_versions = true;
             }
         }
@@ -188,7 +213,7 @@ pub(crate) async fn history(
     }
     let omitted = newest.omitted();
     if omitted > 0 {
-        let bound = if unread > 0 { "At least " } else { "" };
+        let bound = if has_read_all { "" } else { "At least " };
         job.note(format!(
             "{bound}{omitted} earlier changes are not shown. Use --until or --limit to see them."
         ))

@@ -2,7 +2,7 @@
 //!
 //! It starts from the keys, so it shows nothing outside the ranges that the operator may read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 use futures_util::{StreamExt, stream};
 use meridian_keyspace::{LeaseId, Revision};
@@ -115,6 +115,7 @@ async fn collect(job: &Job<'_>) -> Result<Listing, Error> {
             ownership.lock.take_if(|(lock, _)| !job.selects(lock));
             listing.add(&name, ownership, job.limit.min(OWNERS_MAX));
         }
+        ControlFlow::Continue(())
     };
     job.scan(&mut add).await?;
     Ok(listing)

@@ -5,6 +5,8 @@ use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 use serde::{Deserialize, Serialize};
 
+use crate::budget::{Budget, OverBudget};
+
 /// What is known about a revision besides its events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -39,6 +41,11 @@ pub trait Past: Send + Sync + 'static {
     /// Returns the source's name in messages, such as `etcd` or `the archive`.
     fn name(&self) -> &'static str;
 
+    /// Whether each read first rebuilds a state, so that one long read costs less than several short ones.
+    fn replays(&self) -> bool {
+        false
+    }
+
     /// Returns the intervals that the source can serve, oldest first.
     async fn reach(&self) -> Result<Vec<Reach>, PastError>;
 
@@ -50,6 +57,7 @@ pub trait Past: Send + Sync + 'static {
         range: &KeyRange,
         after: Revision,
         until: Revision,
+        budget: &Budget,
         visit: Visitor<'_, (Change, Stamp)>,
     ) -> Result<(), PastError>;
 
@@ -78,9 +86,6 @@ pub struct Reach {
 /// Receives what a source reads. An error ends the read.
 pub type Visitor<'a, T> = &'a mut (dyn FnMut(T) -> Result<(), PastError> + Send);
 
-/// The most that one request keeps in memory of past keys and values, beside those that the replica has anyway.
-pub const STATE_BYTES_MAX: usize = 512 << 20;
-
 /// An error from reading the past.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PastError {
@@ -88,9 +93,17 @@ pub enum PastError {
     #[error("revision {0} is no longer available")]
     OutOfReach(Revision),
     /// The result exceeds the caller's limit.
-    #[error("the keys are too large to handle at once. Choose a longer prefix")]
+    #[error(
+        "these keys need more memory than this node has left for such requests. Choose a longer prefix or fewer revisions, or use a node with more memory"
+    )]
     TooLarge,
     /// The source cannot be read.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl From<OverBudget> for PastError {
+    fn from(OverBudget: OverBudget) -> Self {
+        Self::TooLarge
+    }
 }

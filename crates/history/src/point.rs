@@ -116,7 +116,7 @@ pub(crate) fn parse_revisions(text: &str) -> Result<Vec<Chosen>, String> {
         (None, None) => Some(Chosen::Write(revision(part)?, None)),
     };
     let all: Option<_> = text.split(',').map(parse).collect();
-    all.ok_or_else(|| format!("{text:?} is not a revision above 1, or a list such as 7,10-12"))
+    all.ok_or_else(|| format!("{text:?} is not a revision above 1, or a list such as 7,8.2,10-12"))
 }
 
 pub(crate) fn format_revisions(mut revisions: Vec<Revision>) -> String {

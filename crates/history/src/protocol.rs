@@ -310,6 +310,9 @@ pub enum Line {
     Key {
         key: String,
         count: u64,
+        /// Whether the folder has more keys than were counted.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        at_least: bool,
         value: Option<Value>,
     },
     Change(Box<KeyChange>),

@@ -1,5 +1,7 @@
 //! Finds keys by a part of their names or values, and exports keys.
 
+use std::ops::ControlFlow;
+
 use meridian_runtime::escape;
 
 use crate::{
@@ -25,6 +27,7 @@ pub(crate) async fn run(job: &Job<'_>, text: &str) -> Result<Line, Error> {
         let line = Line::Key {
             key: escape(&name),
             count: 1,
+            at_least: false,
             value: Some(job.value(&item)),
         };
         job.send(line).await?;
@@ -58,6 +61,9 @@ async fn first_items(
     let mut found = Items::new();
     let mut more = false;
     let mut add = |name: Vec<u8>, item: Item| {
+        if more && found.last_key_value().is_none_or(|(last, _)| name > *last) {
+            return ControlFlow::Break(());
+        }
         if is_wanted(&name, &item) {
             found.insert(name, item);
         }
@@ -65,6 +71,7 @@ async fn first_items(
             found.pop_last();
             more = true;
         }
+        ControlFlow::Continue(())
     };
     job.scan(&mut add).await?;
     Ok((found, more))

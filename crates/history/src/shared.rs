@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_keyspace::{Change, KeyRange, Revision, fnv1a};
+use meridian_keyspace::{Change, KeyRange, Record, Revision, fnv1a};
 use meridian_runtime::audit::Author;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    job::{Coverage, Job, records},
+    job::{Coverage, Job},
     past::{PastError, Stamp},
     space::{Error, Selection},
 };
@@ -66,6 +66,10 @@ impl Manifest {
         serde_json::to_vec(self).expect("a manifest has only strings and numbers")
     }
 
+    pub(crate) fn has_write(&self, number: usize) -> bool {
+        (1..=self.writes.len()).contains(&number)
+    }
+
     /// Returns the number and the author of the write that has changed a name.
     pub(crate) fn write_of(&self, job: &Job<'_>, name: &[u8]) -> Option<(usize, &Author)> {
         let ranges = job.space.ranges(&Selection {
@@ -92,9 +96,9 @@ pub(crate) async fn read(
     if job.space.needs_all_keys() {
         return Ok(());
     }
-    let range = [KeyRange::single(Manifest::KEY.as_bytes())];
-    let newest = records(&*job.sources[0], &range, job.now, &mut { usize::MAX }).await?;
-    let Some(newest) = newest.first() else {
+    let range = KeyRange::single(Manifest::KEY.as_bytes());
+    let newest = (job.replica).read(|keys| keys.get(range.span().start).map(Record::mod_revision));
+    let Some(newest) = newest else {
         return Ok(());
     };
     let mut decode = |(change, _): (Change, Stamp)| match change.events.last() {
@@ -104,8 +108,8 @@ pub(crate) async fn read(
         }
         Some(_) | None => Ok(()),
     };
-    for (source, part) in coverage.parts(first.previous(), newest.mod_revision().min(*last)) {
-        (source.changes(&range[0], part.first, part.last, &mut decode)).await?;
+    for (source, part) in coverage.parts(first.previous(), newest.min(*last)) {
+        job.changes(source, &range, part, &mut decode).await?;
     }
     Ok(())
 }

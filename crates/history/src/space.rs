@@ -6,7 +6,7 @@ use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision};
 use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
-use crate::{past::PastError, protocol::Descriptions, versions::Versions};
+use crate::{budget::ITEM_BYTES, past::PastError, protocol::Descriptions, versions::Versions};
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +118,7 @@ pub struct Edit {
 impl Edit {
     pub(crate) fn bytes(&self) -> usize {
         let items = self.before.iter().chain(&self.after);
-        self.name.len() + items.map(|item| item.value.len()).sum::<usize>()
+        ITEM_BYTES + self.name.len() + items.map(|item| item.value.len()).sum::<usize>()
     }
 }
 
@@ -136,11 +136,43 @@ pub struct Written {
 /// Turns each next revision into edits, with their authors if the revision itself names them.
 pub type Decoder<'a> = Box<dyn FnMut(&Change) -> Vec<(Edit, Option<Author>)> + Send + 'a>;
 
+/// Items whose names are paths, as a frontend serves them now.
+pub trait Tree: Send + Sync {
+    /// Returns one item.
+    fn get(&self, name: &[u8]) -> Option<Item>;
+
+    /// Returns the first `count` entries after the name `after` that are directly in `folder`, which ends with a slash.
+    /// They are ordered by name.
+    fn entries(&self, folder: &[u8], after: &[u8], count: usize) -> Vec<(Vec<u8>, TreeEntry)>;
+
+    /// Returns the number of items in a folder, at any depth.
+    fn count(&self, folder: &[u8]) -> u64;
+}
+
+/// See [`Tree::entries`].
+pub enum TreeEntry {
+    /// An item.
+    Item(Item),
+    /// The descendants of an item. Its name is the item's, and a slash.
+    Folder,
+}
+
 /// The names and values of one protocol.
 #[async_trait]
 pub trait Space: Send + Sync {
     /// Returns the etcd keys that hold a selection. The ranges do not overlap.
     fn ranges(&self, selection: &Selection) -> Vec<KeyRange>;
+
+    /// Like [`Space::ranges`], without large parts whose keys are all hidden.
+    fn shown_ranges(&self, selection: &Selection) -> Vec<KeyRange> {
+        self.ranges(selection)
+    }
+
+    /// Returns the present items of a space that [needs all keys](Space::needs_all_keys). In any other space, each key ends
+    /// with its name.
+    fn tree(&self) -> Option<&dyn Tree> {
+        None
+    }
 
     /// Whether a name belongs to a selection.
     fn selects(&self, selection: &Selection, name: &[u8]) -> bool {

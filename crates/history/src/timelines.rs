@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use meridian_keyspace::Revision;
 
 use crate::{
-    job::{Job, records},
-    past::{STATE_BYTES_MAX, Stamp},
+    job::Job,
+    past::Stamp,
     space::{Edit, Error, Item},
     versions::End,
 };
@@ -44,10 +44,13 @@ impl Timelines {
         let Some(versions) = job.space.versions() else {
             return Ok(None);
         };
-        let mut room = STATE_BYTES_MAX;
+        let mut room = job.budget.room();
         let range = [versions.range(&job.selection.name, job.selection.is_prefix)];
         let mut timelines = BTreeMap::<_, Vec<_>>::new();
-        for copy in records(&*job.sources[0], &range, job.now, &mut room).await? {
+        for copy in job
+            .records(&*job.sources[0], &range, job.now, &mut room)
+            .await?
+        {
             if let Some((record, end)) = versions.restore(&copy)
                 && let Some((name, item)) = job.space.item(&record)
                 && job.selects(&name)

@@ -12,10 +12,11 @@ use meridian_keyspace::{KeyRange, Revision};
 use meridian_runtime::escape;
 
 use crate::{
+    budget::Room,
     choice::Choice,
     etcd::CHANGED_MEANWHILE,
     job::{ITEMS_MAX, Items, Job, reached},
-    past::{PastError, STATE_BYTES_MAX, Stamp},
+    past::{PastError, Stamp},
     point::{format_revisions, format_time},
     protocol::{Line, Plan, Undo},
     space::{Edit, Error, Item, Selection, runs},
@@ -48,7 +49,7 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         (None, Some(text)) => Some(job.revision_of(text).await?),
         (None, None) => None,
     };
-    let mut room = STATE_BYTES_MAX;
+    let mut room = job.budget.room();
     let (mut difference, ranges, oldest) = match (to, &request.revisions) {
         (Some(to), None) => return_to(job, to, at, &mut room).await?,
         (None, Some(revisions)) => revert(job, revisions, at, &mut room).await?,
@@ -202,7 +203,7 @@ async fn return_to(
     job: &Job<'_>,
     to: Revision,
     at: Revision,
-    room: &mut usize,
+    room: &mut Room<'_>,
 ) -> Result<Difference, Error> {
     check_past(to, at)?;
     let ranges = job.space.ranges(&job.selection);
@@ -233,7 +234,7 @@ async fn past_items(
     job: &Job<'_>,
     ranges: &[KeyRange],
     revision: Revision,
-    room: &mut usize,
+    room: &mut Room<'_>,
 ) -> Result<(Items, Names), Error> {
     if job.space.versions().is_some() {
         let coverage = job.coverage(revision, revision).await;
@@ -296,7 +297,7 @@ async fn revert(
     job: &Job<'_>,
     revisions: &str,
     at: Revision,
-    room: &mut usize,
+    room: &mut Room<'_>,
 ) -> Result<Difference, Error> {
     let mut choice = Choice::parse(revisions)?;
     let (after, until) = choice.bounds();
@@ -308,11 +309,13 @@ async fn revert(
     // What the revisions did to each name in all, and whether another write came between them.
     let mut made = BTreeMap::<Vec<u8>, (Edit, bool)>::new();
     let mut merge = |edit: Edit| {
-        *room = room.checked_sub(edit.bytes()).ok_or(PastError::TooLarge)?;
+        room.take(edit.bytes())?;
         match made.get_mut(&edit.name) {
             Some((sum, is_mixed)) => {
+                let both = sum.bytes() + edit.bytes();
                 *is_mixed |= content(sum.after.as_ref()) != content(edit.before.as_ref());
                 sum.after = edit.after;
+                room.release(both - sum.bytes());
             }
             None => _ = made.insert(edit.name.clone(), (edit, false)),
         }
@@ -397,7 +400,7 @@ async fn apply(
     job: &Job<'_>,
     edits: Vec<Edit>,
     ranges: &[KeyRange],
-    room: &mut usize,
+    room: &mut Room<'_>,
 ) -> Result<Line, Error> {
     // The guards would find these too, but only after splitting their transactions.
     let present: Items = job.items(ranges, job.now, room).await?;

@@ -205,7 +205,7 @@ impl Draft {
 
     /// Like [`Self::list`], but the draft also commits if the keys have changed.
     pub fn list_unguarded(&mut self, prefix: &[u8]) -> Vec<(Vec<u8>, StoredValue)> {
-        let written = self.writes.keys().filter(|key| key.starts_with(prefix));
+        let written = self.written_under(prefix);
         let mut found: BTreeMap<_, _> = written.map(|key| (key.clone(), None)).collect();
         let pending = self.catalog.as_ref().map(|catalog| {
             catalog.read(|index| {
@@ -405,6 +405,20 @@ impl Draft {
     /// Returns the keys and prefixes that it puts or deletes.
     pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
         (self.writes.keys().chain(&self.deleted_prefixes)).map(Vec::as_slice)
+    }
+
+    /// Returns the keys under a prefix that it puts or deletes one by one.
+    pub(crate) fn written_under<'a>(
+        &'a self,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = &'a Vec<u8>> {
+        let from = self.writes.range(prefix.to_vec()..).map(|(key, _)| key);
+        from.take_while(move |key| key.starts_with(prefix))
+    }
+
+    /// Returns the keys that it deletes.
+    pub(crate) fn deleted(&self) -> impl Iterator<Item = &Vec<u8>> {
+        (self.writes.iter()).filter_map(|(key, write)| write.is_none().then_some(key))
     }
 
     /// Whether all of its reads have seen the same revision, which it then returns.

@@ -1,6 +1,6 @@
 //! Why an operation on the catalog fails. Each frontend gives these its own codes and words.
 
-use meridian_home::CallError;
+use meridian_home::{CallError, EtcdError};
 use meridian_keyspace::txn::TXN_OPS_MAX;
 
 use crate::format::FormatError;
@@ -77,7 +77,7 @@ pub enum SizeError {
 
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
-        if error.is_too_large() {
+        if error.is_too_large() || error.is(EtcdError::TOO_MANY_OPS) {
             SizeError::Request(error.message).into()
         } else {
             Self::Call(error)

@@ -134,16 +134,32 @@ impl<'a> NodeRef<'a> {
                 .chain(index.pending.hidden_checks(&prefix, id).cloned())
                 .collect()
         });
-        keys.extend(
-            draft
-                .written()
-                .filter(|key| key.starts_with(&prefix))
-                .map(Vec::from),
-        );
+        keys.extend(draft.written_under(&prefix).cloned());
         keys.iter()
             .filter_map(|key| draft.get_json(key))
             .filter(belongs)
             .collect()
+    }
+}
+
+/// Deletes what is still registered on the nodes and service instances with the `removed` keys, unless they have returned.
+pub(crate) fn delete_orphans(draft: &mut Draft, catalog: &Catalog, removed: &[Vec<u8>]) {
+    for key in removed {
+        match (keys::kind(key), &keys::names(key).unwrap_or_default()[..]) {
+            (b"node", [region, node]) if !draft.exists(key) => {
+                NodeRef::new(region.as_str(), node.as_str()).delete(draft);
+            }
+            (b"service", [region, node, id]) if !draft.exists(key) => {
+                let node = NodeRef::new(region.as_str(), node.as_str());
+                // An operator's values outlive their instance.
+                for check in node.service_checks(draft, catalog, id.as_str()) {
+                    if check.overrides.is_none() {
+                        draft.delete(&node.check_key(&check.check_id));
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 }
 

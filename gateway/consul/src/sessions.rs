@@ -36,6 +36,9 @@ use crate::{
 /// Keys or queries per transaction. Each key takes two of etcd's 128 operations, and each query one.
 const BATCH_MAX: usize = 40;
 
+/// The values that one transaction releases, unless the first is larger. Each is written again.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
 /// Lock delays below this are ignored. A delay is implemented as a lease, and etcd would extend it to its
 /// minimum TTL (2 s by default).
 const LOCK_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -280,11 +283,19 @@ fn end_batch(
         return Ok(false);
     }
     let layout = kv_layout(store, region);
+    let mut bytes = 0;
+    let mut has_more = locked.len().max(queries.len()) > BATCH_MAX;
     for key in locked.iter().take(BATCH_MAX) {
         let stored = draft.get(key).unwrap_or_default();
         let entry = Entry::decode(&stored.value);
         if !entry.session.eq_ignore_ascii_case(id) {
             continue;
+        }
+        let is_first = bytes == 0;
+        bytes += key.len() + stored.value.len();
+        if bytes > BATCH_BYTES_MAX && !is_first {
+            has_more = true;
+            break;
         }
         match session.record.behavior {
             Behavior::Release => draft.put(
@@ -304,7 +315,7 @@ fn end_batch(
     for query in queries.iter().take(BATCH_MAX) {
         draft.delete(query);
     }
-    if locked.len().max(queries.len()) > BATCH_MAX {
+    if has_more {
         draft.put_json(
             session_key,
             &SessionRecord {

@@ -30,7 +30,7 @@ pub struct PastNode {
 }
 
 impl PastNode {
-    fn load(store: &Store, path: &str) -> Option<Self> {
+    pub(crate) fn load(store: &Store, path: &str) -> Option<Self> {
         let node = Node::load(store, path).ok()?;
         Some(Self {
             data: node.data(store, path),
@@ -116,6 +116,10 @@ impl PastNode {
             "world:anyone:rwcda" => String::new(),
             list => format!("ACL {list}"),
         }
+    }
+
+    pub(crate) fn has_children(&self) -> bool {
+        self.node.stat.num_children > 0
     }
 
     /// Whether the node belongs to a session.

@@ -3,7 +3,9 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use meridian_history::{Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Written};
+use meridian_history::{
+    Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree, TreeEntry, Written,
+};
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
 use meridian_macros::async_trait;
@@ -11,6 +13,7 @@ use meridian_macros::async_trait;
 use crate::{
     frontend::Frontend,
     history::{NodeChange, PastNode, PastTree, restore},
+    node::{descendants_prefix, validate_path},
 };
 
 /// What precedes the sequence number in the locks and elections of ZooKeeper's recipes, Curator and Kazoo.
@@ -45,6 +48,10 @@ impl Space for Znodes {
 
     fn item(&self, _: &Record) -> Option<(Vec<u8>, Item)> {
         None
+    }
+
+    fn tree(&self) -> Option<&dyn Tree> {
+        Some(self)
     }
 
     fn needs_all_keys(&self) -> bool {
@@ -191,6 +198,69 @@ impl Space for Znodes {
                 .map(|(index, _)| (index, reason.to_owned()))
                 .collect(),
         })
+    }
+}
+
+impl Tree for Znodes {
+    fn get(&self, name: &[u8]) -> Option<Item> {
+        let node = PastNode::load(&self.frontend.state.journal.read().store, path_of(name)?)?;
+        Some(node_item(&node))
+    }
+
+    fn entries(&self, folder: &[u8], after: &[u8], count: usize) -> Vec<(Vec<u8>, TreeEntry)> {
+        let Some(parent) = folder_path(folder) else {
+            return Vec::new();
+        };
+        let folder = String::from_utf8_lossy(folder);
+        let after = String::from_utf8_lossy(after);
+        let last = after.strip_prefix(&*folder).unwrap_or_default();
+        let store = &self.frontend.state.journal.read().store;
+        let mut children = store.names_after(&(descendants_prefix(parent) + "/"), last, count);
+        // The folder of `a` comes after `a-b`, so children up to `last` can have a folder that is still to come.
+        let ends = last
+            .match_indices(|next: char| next < '/')
+            .map(|(end, _)| end);
+        children.extend(
+            ends.chain([last.len()])
+                .take(count)
+                .map(|end| last[..end].to_owned()),
+        );
+        let mut entries = Vec::new();
+        for path in children.iter().map(|child| format!("{folder}{child}")) {
+            if path != *folder
+                && let Some(node) = PastNode::load(store, &path)
+            {
+                entries.extend(
+                    node.has_children()
+                        .then(|| (format!("{path}/").into_bytes(), TreeEntry::Folder)),
+                );
+                entries.push((path.into_bytes(), TreeEntry::Item(node_item(&node))));
+            }
+        }
+        entries.retain(|(name, _)| &name[..] > after.as_bytes());
+        entries.sort_by(|a, b| a.0.cmp(&b.0));
+        entries.truncate(count);
+        entries
+    }
+
+    fn count(&self, folder: &[u8]) -> u64 {
+        let count =
+            |path| (self.frontend.state.journal.read().store).count(&descendants_prefix(path));
+        folder_path(folder).map_or(0, count).unsigned_abs()
+    }
+}
+
+fn path_of(name: &[u8]) -> Option<&str> {
+    str::from_utf8(name)
+        .ok()
+        .filter(|path| validate_path(path).is_ok())
+}
+
+/// Returns the path of the node whose descendants a folder has.
+fn folder_path(folder: &[u8]) -> Option<&str> {
+    match folder.strip_suffix(b"/")? {
+        [] => Some("/"),
+        name => path_of(name).filter(|path| *path != "/"),
     }
 }
 

@@ -220,6 +220,42 @@ impl Store {
         names
     }
 
+    /// Returns the first `count` of the [names](Self::names) that are greater than `after`.
+    pub(crate) fn names_after(&self, prefix: &str, after: &str, count: usize) -> Vec<String> {
+        let first = [prefix, after, "\0"].concat();
+        let overlay = (self.overlay).range::<str, _>((Bound::Included(&*first), Bound::Unbounded));
+        let overlay = overlay.take_while(|(key, _)| key.starts_with(prefix));
+        let (mut keys, mut deleted) = (Vec::new(), 0);
+        for (key, (_, value)) in overlay {
+            match value {
+                _ if keys.len() == count => break,
+                Some(_) => keys.push(key.clone()),
+                None => deleted += 1,
+            }
+        }
+        let range = KeyRange::prefix(&self.etcd_key(prefix));
+        let start = self.etcd_key(&first);
+        let query = RangeQuery {
+            limit: count + deleted,
+            ..RangeQuery::of(KeySpan {
+                start: &start,
+                ..range.span()
+            })
+        };
+        let mut add = |record: &Record| {
+            let key = self.relative_key(record);
+            let is_deleted = |key: &&str| matches!(self.overlay.get(*key), Some((_, None)));
+            keys.extend(key.filter(|key| !is_deleted(key)).map(str::to_owned));
+        };
+        let _ = self.replica.read(|replica| replica.range(&query, &mut add));
+        keys.sort_unstable();
+        keys.dedup();
+        keys.truncate(count);
+        keys.iter()
+            .map(|key| key[prefix.len()..].to_owned())
+            .collect()
+    }
+
     /// Decodes the values in a directory whose keys are ids.
     pub(crate) fn load_all<T: Decode>(&self, directory: &str) -> Vec<(i64, T)> {
         let mut all = Vec::new();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use meridian_history::{Past, PastError, Reach, STATE_BYTES_MAX, Stamp, Stamps, Visitor};
+use meridian_history::{Budget, Past, PastError, Reach, Stamp, Stamps, Visitor};
 use meridian_keyspace::{Change, Event, KeyRange, Record, Revision};
 use meridian_macros::async_trait;
 
@@ -101,6 +101,10 @@ impl Past for Archive {
         "the archive"
     }
 
+    fn replays(&self) -> bool {
+        true
+    }
+
     async fn reach(&self) -> Result<Vec<Reach>, PastError> {
         let reach = windows(&self.runs().await?)
             .into_iter()
@@ -116,6 +120,7 @@ impl Past for Archive {
         range: &KeyRange,
         after: Revision,
         until: Revision,
+        budget: &Budget,
         visit: Visitor<'_, (Change, Stamp)>,
     ) -> Result<(), PastError> {
         let runs = self.runs().await?;
@@ -127,7 +132,7 @@ impl Past for Archive {
         let timeline = Timeline::new(&self.store, &runs);
         // The log lacks the records that its events have replaced. A first pass finds the keys that may have one.
         let mut state = HashMap::<Vec<u8>, Option<Record>>::new();
-        let mut held = 0;
+        let mut room = budget.room();
         let mut kept = Vec::new();
         let mut kept_to = after;
         let mut bytes = 0;
@@ -137,22 +142,18 @@ impl Past for Archive {
                 if record.fields().create_revision <= after
                     && state.insert(record.key().to_vec(), None).is_none()
                 {
-                    held += record.key().len() + size_of::<(Vec<u8>, Record)>();
+                    room.take(record.key().len() + size_of::<(Vec<u8>, Record)>())?;
                 }
             }
-            if held > STATE_BYTES_MAX {
-                return Err(PastError::TooLarge);
-            } else if bytes <= KEPT_BYTES_MAX {
+            if bytes <= KEPT_BYTES_MAX {
                 (kept_to, bytes) = (records[0].mod_revision(), bytes + size(&records));
                 kept.push(Ok((records, stamp)));
             }
         }
-        let mut room = STATE_BYTES_MAX;
         let mut replace = move |slot: &mut Option<Record>, record: Option<Record>| {
-            room = (room + size(slot.as_slice()))
-                .checked_sub(size(record.as_slice()))
-                .ok_or(PastError::TooLarge)?;
-            Ok(std::mem::replace(slot, record))
+            room.release(size(slot.as_slice()));
+            room.take(size(record.as_slice()))?;
+            Ok::<_, PastError>(std::mem::replace(slot, record))
         };
         if !state.is_empty() {
             let mut keep = |record: Record| match state.get_mut(record.key()) {

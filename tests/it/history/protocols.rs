@@ -78,8 +78,12 @@ impl Everything {
 
     /// Makes a request of the status page, and returns its lines.
     async fn keys(&self, names: &str, key: &str, command: Value) -> Result<Vec<Value>> {
-        let admin = self.gateway.admin;
         let body = json!({"names": names, "key": key, "prefix": command == "owners", "values": true, "command": command});
+        self.request(&body).await
+    }
+
+    pub(super) async fn request(&self, body: &Value) -> Result<Vec<Value>> {
+        let admin = self.gateway.admin;
         let mut request =
             plain_http::request(admin, Method::POST, "/keys", body.to_string().into())?;
         request

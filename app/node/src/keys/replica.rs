@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use meridian_engine::Engine;
-use meridian_history::{Author, NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
+use meridian_history::{Author, Budget, NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
 use meridian_home::StampRequest;
 use meridian_keyspace::{
-    Change, KeyRange, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
+    Change, KeyRange, Keyspace, RangeQuery, Record, Revision, SharedKeyspace, shared::Step,
 };
 use meridian_macros::async_trait;
 use tokio::task::yield_now;
@@ -17,11 +17,35 @@ const REVISIONS_PER_LOCK: usize = 1024;
 pub(crate) struct ReplicaPast(pub(crate) Arc<Engine>);
 
 impl ReplicaPast {
-    fn keyspace(&self) -> Result<Arc<SharedKeyspace>, PastError> {
+    pub(super) fn keyspace(&self) -> Result<Arc<SharedKeyspace>, PastError> {
         self.0
             .replica()
             .ok_or_else(|| PastError::Unavailable("the replica is loading".to_owned()))
     }
+}
+
+/// Returns the changes from `from` on that may concern `range`, and the last revision that they cover. Returns `None` if the
+/// replica no longer has `from`.
+fn next_changes(
+    keys: &Keyspace,
+    range: &KeyRange,
+    from: Revision,
+) -> Option<(Vec<Arc<Change>>, Revision)> {
+    keys.change(from)?;
+    // A few quiet keys know their own revisions.
+    if let Some(revisions) = keys.revisions_in(range.span(), from, REVISIONS_PER_LOCK) {
+        let changes = revisions
+            .into_iter()
+            .map(|revision| keys.change(revision).cloned());
+        return Some((changes.collect::<Option<_>>()?, keys.revision()));
+    }
+    let changes: Vec<_> = keys
+        .changes(from)
+        .take(REVISIONS_PER_LOCK)
+        .cloned()
+        .collect();
+    let last = changes.last()?.revision;
+    Some((changes, last))
 }
 
 #[async_trait]
@@ -42,20 +66,13 @@ impl Past for ReplicaPast {
         range: &KeyRange,
         mut after: Revision,
         until: Revision,
+        _: &Budget,
         visit: Visitor<'_, (Change, Stamp)>,
     ) -> Result<(), PastError> {
         let keyspace = self.keyspace()?;
         while after < until {
-            let from = after.next();
-            let next = keyspace.read(|keys| {
-                keys.changes(from)
-                    .take(REVISIONS_PER_LOCK)
-                    .cloned()
-                    .collect::<Vec<_>>()
-            });
-            if next.first().is_none_or(|change| change.revision != from) {
-                return Err(PastError::OutOfReach(after));
-            }
+            let next = keyspace.read(|keys| next_changes(keys, range, after.next()));
+            let (next, last) = next.ok_or(PastError::OutOfReach(after))?;
             for change in next.iter().take_while(|change| change.revision <= until) {
                 let events = change
                     .events
@@ -65,11 +82,11 @@ impl Past for ReplicaPast {
                     revision: change.revision,
                     events: events.cloned().collect(),
                 };
-                after = change.revision;
                 if !change.events.is_empty() {
                     visit((change, Stamp::default()))?;
                 }
             }
+            after = last;
             yield_now().await;
         }
         Ok(())

@@ -148,7 +148,7 @@ async fn use_toy() -> Result<()> {
         has_local_token: true,
     };
     let mut lines =
-        keys::action(&spec.conf, &node.components, &tasks)?(request, Requester::Operator(operator));
+        keys::action(&spec, &node.components, &tasks)?(request, Requester::Operator(operator));
     let mut values = Vec::new();
     while let Some(line) = lines.recv().await {
         if let Line::Change(change) = line {

@@ -59,7 +59,12 @@ pub(super) struct Member {
 
 impl Member {
     /// Returns `None` for a write that is too large to share a transaction, or that has a range of keys.
+    /// So it does for one that puts nothing: a full etcd still accepts that write, but would refuse the manifest.
     pub(super) fn new(write: &Arc<GuardedWrite>, is_ranked: bool) -> Option<Self> {
+        write
+            .ops
+            .iter()
+            .find(|op| matches!(op, WriteOp::Put { .. }))?;
         let mut bytes = write.ops.iter().map(WriteOp::bytes).sum();
         let guarded = |guard: &Guard| {
             let (key, compared) = match guard {
@@ -88,11 +93,6 @@ impl Member {
             bytes,
         })
     }
-
-    /// A write without operations still takes a place in the transaction.
-    fn ops(&self) -> usize {
-        self.written.len().max(1)
-    }
 }
 
 /// Gets a member's result, or `None` if nothing was written and it has to send its write by itself.
@@ -111,7 +111,7 @@ struct Group {
 
 impl Group {
     fn has_room_for(&self, member: &Member) -> bool {
-        self.ops + member.ops() <= OPS_MAX && self.bytes + member.bytes <= BYTES_MAX
+        self.ops + member.written.len() <= OPS_MAX && self.bytes + member.bytes <= BYTES_MAX
     }
 
     fn is_independent_of(&self, member: &Member) -> bool {
@@ -126,7 +126,7 @@ impl Group {
         self.guarded.extend(&member.guarded);
         self.written.extend(&member.written);
         self.has_ranked |= member.is_ranked;
-        self.ops += member.ops();
+        self.ops += member.written.len();
         self.bytes += member.bytes;
         self.members.push((member, reply));
     }

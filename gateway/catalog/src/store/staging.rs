@@ -11,11 +11,12 @@ use meridian_keyspace::Revision;
 use meridian_runtime::limits;
 use tokio::time::timeout;
 
-use super::{CATCH_UP_TIMEOUT, Caller, IDLE_POLL_INTERVAL, Store, WRITE_TIMEOUT};
+use super::{CATCH_UP_TIMEOUT, Caller, IDLE_POLL_INTERVAL, Internal, Store, WRITE_TIMEOUT};
 use crate::{
     catalog::{CatalogIndex, RecordChange, Topic},
     draft::Draft,
     error::{Error, Result, ensure},
+    registration::delete_orphans,
     stamp::WriteKind,
 };
 
@@ -53,10 +54,13 @@ impl Store {
         if !is_current && self.is_linked {
             self.wait_for_region_changes().await?;
         }
-        loop {
+        let mut removed = Vec::new();
+        let output = loop {
             let plan = |draft: &mut Draft| {
                 draft.is_outdated = !is_current;
-                plan(draft)
+                let output = plan(draft);
+                removed = draft.deleted().cloned().collect();
+                output
             };
             match self
                 .commit_pending(caller, WriteKind::Registration, plan)
@@ -66,9 +70,19 @@ impl Store {
                 Err(_) if !std::mem::replace(&mut is_current, true) => {
                     self.unless_cut_off(self.admit(Level::Linearizable)).await;
                 }
-                result => return result,
+                result => break result?,
             }
+        };
+        // A direct registration at any gateway can have reached the home between the plan and the removal. Later ones fail.
+        if !removed.is_empty() {
+            let plan = |draft: &mut Draft| {
+                delete_orphans(draft, &self.catalog, &removed);
+                Ok(())
+            };
+            self.commit_pending(&Internal, WriteKind::Registration, plan)
+                .await?;
         }
+        Ok(output)
     }
 
     /// Commits a plan in one round trip, with guards in place of a current replica. Returns `None` if the plan must run again.
