@@ -1,10 +1,11 @@
 //! Compares the rates of writes through the Consul, Nacos and ZooKeeper frontends with those of the originals.
 //!
-//! The systems run one after the other, because even an idle one takes CPU time from the others.
+//! A machine's speed can change within a minute, so the systems take turns in each round. The exceptions run one after the
+//! other: systems that go on working after a round, and the installation, which takes CPU time even when it is idle.
 
 mod clients;
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{any::Any, collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
@@ -55,8 +56,17 @@ struct Sample {
     alone_p50_ms: f64,
 }
 
-/// The samples of one system, by the kind of write.
-type Samples = BTreeMap<&'static str, Sample>;
+/// The best samples, by the system and the kind of write.
+type Samples = BTreeMap<(&'static str, &'static str), Sample>;
+
+/// A running system.
+struct System {
+    name: &'static str,
+    address: SocketAddr,
+    pids: Vec<u32>,
+    /// Ends the processes when it is dropped.
+    _owner: Box<dyn Any>,
+}
 
 struct Benchmark<'a> {
     options: &'a Options,
@@ -72,26 +82,35 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
         report,
         round: Duration::from_millis(if quick { 700 } else { 2000 }),
     };
+    let original = |name, address, pid, owner: Box<dyn Any>| System {
+        name,
+        address,
+        pids: vec![pid],
+        _owner: owner,
+    };
     let consul = async {
         let flags = "-server -bootstrap";
         let (process, [http, _]) = consul::start(launcher, &options.consul_bin, flags).await?;
         report.version("consul", &options.consul_bin);
-        benchmark
-            .measure_original::<ConsulWriter>(http, &[process.id()])
-            .await
+        Ok(original(
+            ConsulWriter::ORIGINAL,
+            http,
+            process.id(),
+            Box::new(process),
+        ))
     };
     let nacos = async {
         let (address, pid) = options.nacos.server().context("--nacos is missing")?;
-        benchmark
-            .measure_original::<NacosWriter>(address, &[pid])
-            .await
+        Ok(original(NacosWriter::ORIGINAL, address, pid, Box::new(())))
     };
     let zookeeper = async {
         let server = zookeeper::client::start(launcher, &options.class_path, 1, "").await?;
-        let pids = [server.process.id()];
-        benchmark
-            .measure_original::<ZooKeeperWriter>(server.address, &pids)
-            .await
+        Ok(original(
+            ZooKeeperWriter::ORIGINAL,
+            server.address,
+            server.process.id(),
+            Box::new(server),
+        ))
     };
     report
         .section("consul", benchmark.compare::<ConsulWriter>(consul))
@@ -107,55 +126,77 @@ pub(crate) async fn run(options: &Options, quick: bool, launcher: &Launcher, rep
 impl Benchmark<'_> {
     async fn compare<W: Writer>(
         &self,
-        original: impl Future<Output = Result<Samples>>,
+        original: impl Future<Output = Result<System>>,
     ) -> Result<()> {
-        let ours = self.measure_gateway::<W>(self.launcher).await?;
-        let baseline = match &self.options.baseline {
-            Some(binary) => {
-                self.measure_gateway::<W>(&self.launcher.with_binary(binary)?)
-                    .await?
+        let mut samples = Samples::new();
+        let mut running = Vec::new();
+        let mut add = async |system: Option<System>| {
+            let is_last = system.is_none();
+            running.extend(system);
+            if is_last || W::WORKS_AFTERWARDS {
+                self.measure::<W>(&std::mem::take(&mut running), &mut samples)
+                    .await?;
             }
-            None => Samples::new(),
+            anyhow::Ok(())
         };
-        let (mut theirs, mut with_standby) = (Samples::new(), Samples::new());
+        add(Some(gateway::<W>("meridian", self.launcher).await?)).await?;
+        let baseline = self
+            .options
+            .baseline
+            .as_ref()
+            .map(|binary| self.launcher.with_binary(binary))
+            .transpose()?;
+        if let Some(launcher) = &baseline {
+            add(Some(gateway::<W>("baseline", launcher).await?)).await?;
+        }
         if !self.options.gateway_only {
-            self.report.progress(W::ORIGINAL);
             match original.await {
-                Ok(samples) => theirs = samples,
+                Ok(system) => add(Some(system)).await?,
                 Err(error) => self
                     .report
                     .progress(format_args!("skipping {}: {error:#}", W::ORIGINAL)),
             }
-            with_standby = self.measure_installation::<W>().await?;
+        }
+        add(None).await?;
+        if !self.options.gateway_only {
+            self.measure::<W>(&[installation::<W>(self.launcher).await?], &mut samples)
+                .await?;
         }
         for &(kind, goal) in self.kinds::<W>() {
-            let row = |metric, unit, ours: &Samples, value: fn(&Sample) -> f64, goal| {
+            let row = |metric, unit, ours, value: fn(&Sample) -> f64, goal| {
                 let systems = [
                     ("meridian", ours),
-                    (W::ORIGINAL, &theirs),
-                    ("baseline", &baseline),
+                    (W::ORIGINAL, W::ORIGINAL),
+                    ("baseline", "baseline"),
                 ];
-                let values = systems.map(|(name, samples)| Some((name, value(samples.get(kind)?))));
+                let values = systems
+                    .map(|(name, system)| Some((name, value(samples.get(&(system, kind))?))));
                 let name = format!("{} {kind}{metric}", W::ORIGINAL);
-                if ours.contains_key(kind) {
+                if values[0].is_some() {
                     self.report
                         .compare(name, unit, values.into_iter().flatten(), goal);
                 }
             };
             let goal = goal.map_or(Goal::None, |factor| Goal::AtLeastTimes(factor, W::ORIGINAL));
-            row("", "/s", &ours, |sample| sample.per_second, goal);
+            row("", "/s", "meridian", |sample| sample.per_second, goal);
             row(
                 ", with a standby",
                 "/s",
-                &with_standby,
+                "installation",
                 |sample| sample.per_second,
                 Goal::None,
             );
-            row(", CPU", "µs", &ours, |sample| sample.cpu_micros, Goal::None);
+            row(
+                ", CPU",
+                "µs",
+                "meridian",
+                |sample| sample.cpu_micros,
+                Goal::None,
+            );
             row(
                 ", alone, p50",
                 "ms",
-                &ours,
+                "meridian",
                 |sample| sample.alone_p50_ms,
                 Goal::None,
             );
@@ -169,89 +210,84 @@ impl Benchmark<'_> {
             .filter(|(kind, _)| chosen.is_empty() || chosen.iter().any(|name| name == kind))
     }
 
-    /// Measures a gateway in front of one etcd member.
-    async fn measure_gateway<W: Writer>(&self, launcher: &Launcher) -> Result<Samples> {
-        self.report.progress(launcher.meridian.display());
-        let home = launcher.cluster(1, true).await?;
-        let (address, tables) = W::frontend()?;
-        let gateway = launcher.frontend(&home, &tables).await?;
-        let pids: Vec<_> = home.pids().chain([gateway.id()]).collect();
-        self.measure::<W>(address, &pids).await
-    }
-
-    /// Measures the home's machine of two sites and a witness, in synchronous mode.
-    async fn measure_installation<W: Writer>(&self) -> Result<Samples> {
-        self.report.progress("two sites and a witness");
-        self.launcher.check_installation_binary()?;
-        let sites = SITES.map(|region| Group::site(region, 1));
-        let plan = Plan::new(&sites).with(Group::witness("ap")).without_tls();
-        let mut installation = Installation::start(&plan).await?;
-        let (address, tables) = W::frontend()?;
-        installation.hubs[0].restart_with(&tables).await?;
-        installation
-            .wait_for_protection(&installation.hubs[0].id)
-            .await?;
-        let processes = installation_processes(&installation)?;
-        let pids: Vec<_> = processes.into_iter().map(|(_, pid)| pid).collect();
-        installation.explain(self.measure::<W>(address, &pids).await)
-    }
-
-    async fn measure<W: Writer>(&self, address: SocketAddr, pids: &[u32]) -> Result<Samples> {
-        W::prepare(address).await?;
-        let mut samples = Samples::new();
-        for &(kind, _) in self.kinds::<W>() {
-            samples.insert(kind, self.measure_kind::<W>(kind, address, pids).await?);
+    async fn measure<W: Writer>(&self, systems: &[System], samples: &mut Samples) -> Result<()> {
+        for system in systems {
+            W::prepare(system.address).await?;
         }
-        Ok(samples)
-    }
-
-    /// Like [`Self::measure`], but leaves out the kinds of writes that fail.
-    async fn measure_original<W: Writer>(
-        &self,
-        address: SocketAddr,
-        pids: &[u32],
-    ) -> Result<Samples> {
-        W::prepare(address).await?;
-        let mut samples = Samples::new();
         for &(kind, _) in self.kinds::<W>() {
-            match self.measure_kind::<W>(kind, address, pids).await {
-                Ok(sample) => _ = samples.insert(kind, sample),
-                Err(error) => self
-                    .report
-                    .detail(kind, format!("{} has failed: {error:#}", W::ORIGINAL)),
+            let mut all_clients = Vec::new();
+            for system in systems {
+                let connect = |number| W::connect(system.address, number);
+                all_clients.push(try_join_all((0..CLIENTS).map(connect)).await?);
+            }
+            for _ in 0..ROUNDS {
+                for (system, clients) in systems.iter().zip(&mut all_clients) {
+                    let round = self.round(kind, system, clients).await;
+                    let round = round.with_context(|| format!("{kind} at {}", system.name))?;
+                    self.report
+                        .detail(format_args!("{kind}, {}", system.name), round);
+                    let best = samples.entry((system.name, kind)).or_insert(round);
+                    let alone_p50_ms = best.alone_p50_ms.min(round.alone_p50_ms);
+                    if round.per_second > best.per_second {
+                        *best = round;
+                    }
+                    best.alone_p50_ms = alone_p50_ms;
+                }
             }
         }
-        Ok(samples)
+        Ok(())
     }
 
-    async fn measure_kind<W: Writer>(
+    async fn round<W: Writer>(
         &self,
-        kind: &'static str,
-        address: SocketAddr,
-        pids: &[u32],
+        kind: &str,
+        system: &System,
+        clients: &mut [W],
     ) -> Result<Sample> {
-        let connect = |number| W::connect(address, number);
-        let mut clients = try_join_all((0..CLIENTS).map(connect)).await?;
-        let write = async |client: &mut W| client.write(kind).await.context(kind);
-        let mut best = (0.0, 0.0);
-        for _ in 0..ROUNDS {
-            let cpu = CpuTimer::start(pids.iter().copied())?;
-            let load = Schedule::For(self.round)
-                .run_with(&mut clients, write)
-                .await?;
-            if load.per_second > best.0 {
-                best = (load.per_second, cpu.micros_per(load.operations)?);
-            }
-        }
-        let alone = Schedule::For(self.round)
+        let write = async |client: &mut W| client.write(kind).await;
+        let cpu = CpuTimer::start(system.pids.iter().copied())?;
+        let load = Schedule::For(self.round).run_with(clients, write).await?;
+        let cpu_micros = cpu.micros_per(load.operations)?;
+        let alone = Schedule::For(self.round / 8)
             .run_with(&mut clients[..1], write)
             .await?;
-        let sample = Sample {
-            per_second: best.0,
-            cpu_micros: best.1,
+        Ok(Sample {
+            per_second: load.per_second,
+            cpu_micros,
             alone_p50_ms: alone.latency_ms.p50,
-        };
-        self.report.detail(kind, sample);
-        Ok(sample)
+        })
     }
+}
+
+/// Starts a gateway in front of one etcd member.
+async fn gateway<W: Writer>(name: &'static str, launcher: &Launcher) -> Result<System> {
+    let home = launcher.cluster(1, true).await?;
+    let (address, tables) = W::frontend()?;
+    let gateway = launcher.frontend(&home, &tables).await?;
+    Ok(System {
+        name,
+        address,
+        pids: home.pids().chain([gateway.id()]).collect(),
+        _owner: Box::new((gateway, home)),
+    })
+}
+
+/// Starts two sites and a witness in synchronous mode. The home's machine serves the clients.
+async fn installation<W: Writer>(launcher: &Launcher) -> Result<System> {
+    launcher.check_installation_binary()?;
+    let sites = SITES.map(|region| Group::site(region, 1));
+    let plan = Plan::new(&sites).with(Group::witness("ap")).without_tls();
+    let mut installation = Installation::start(&plan).await?;
+    let (address, tables) = W::frontend()?;
+    installation.hubs[0].restart_with(&tables).await?;
+    installation
+        .wait_for_protection(&installation.hubs[0].id)
+        .await?;
+    let processes = installation_processes(&installation)?;
+    Ok(System {
+        name: "installation",
+        address,
+        pids: processes.into_iter().map(|(_, pid)| pid).collect(),
+        _owner: Box::new(installation),
+    })
 }

@@ -22,6 +22,8 @@ const DIRECTORIES: usize = 100;
 /// One client.
 pub(super) trait Writer: Sized {
     const ORIGINAL: &str;
+    /// Whether the servers go on working after their responses, for example on checkpoints.
+    const WORKS_AFTERWARDS: bool = true;
     /// The kinds of writes, each with the multiple of the original's rate that it should reach.
     const KINDS: &[(&str, Option<f64>)];
 
@@ -75,6 +77,7 @@ impl ConsulWriter {
 
 impl Writer for ConsulWriter {
     const ORIGINAL: &str = "consul";
+    const WORKS_AFTERWARDS: bool = false;
     const KINDS: &[(&str, Option<f64>)] = &[
         ("put", Some(2.0)),
         ("large-put", None),
