@@ -46,6 +46,10 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - &node
+        uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # No job of a tag reads a cache: code from a cache could replace the files that the same run publishes.
       - &cache
         if: github.ref_type != 'tag'
@@ -59,7 +63,7 @@ jobs:
   test-all:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     container: *debian
     steps:
       - *checkout
@@ -79,10 +83,7 @@ jobs:
               "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz"
           tar --extract --file /tmp/maven.tar.gz --directory /opt
           echo "/opt/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"
-      - &node
-        uses: actions/setup-node@v4
-        with:
-          node-version: 26
+      - *node
       - *cache
       - run: cargo xtask test-all
 

@@ -1,6 +1,7 @@
 // Operates the data page.
 
 import assert from "node:assert/strict";
+import { buffer } from "node:stream/consumers";
 import { enter, open, press, see } from "./browser.mjs";
 import { token } from "./installation.mjs";
 
@@ -73,6 +74,18 @@ export async function changedLines(page, part = "") {
   return Promise.all(["del", "ins"].map((tag) => page.locator(`#keys ${tag} ${part}`).allTextContents()));
 }
 
+export async function exportPrefix(page, prefix) {
+  await page.getByLabel("Prefix").fill(prefix);
+  const [download] = await Promise.all([page.waitForEvent("download"), act(page, "Export")]);
+  return { name: download.suggestedFilename(), mimeType: "application/octet-stream", buffer: await buffer(await download.createReadStream()) };
+}
+
+export async function importFile(page, prefix, file) {
+  await page.getByLabel("Prefix").fill(prefix);
+  const [chooser] = await Promise.all([page.waitForEvent("filechooser"), act(page, "Import…")]);
+  await chooser.setFiles(file);
+}
+
 export async function assertDisabled(page, name) {
   assert(await page.locator("#keys").getByRole("button", { name }).isDisabled(), `${name} can be pressed`);
 }
@@ -102,6 +115,7 @@ export async function checkDeveloper(page, client, names, root = []) {
   await act(page, keyOf("shared"));
   await see(page, "#key-content", "no permission to write");
   await assertDisabled(page, "Edit");
+  assert.equal(await page.getByRole("button", { name: "Delete" }).count(), 0);
   await page.goto(new URL(`#${names}/key/${keyOf("foreign")}`, page.url()).href);
   await see(page, "#keys-outcome.critical", "permission denied");
   assert.equal(await page.innerText("#key-content"), "");

@@ -1,29 +1,16 @@
 // Exports and imports, in Chromium. The tests share one machine, and each has its own keys.
 
 import assert from "node:assert/strict";
-import { buffer } from "node:stream/consumers";
 import { after, test } from "node:test";
 import { see } from "./browser.mjs";
 import { WITH_TOKENS, consul, nacos } from "./clients.mjs";
-import { act, changedLines, openAsOperator } from "./data.mjs";
+import { act, changedLines, exportPrefix, importFile, openAsOperator } from "./data.mjs";
 import { ready, start } from "./installation.mjs";
 
 const NODE = "us/hub-1";
 
 after(start([NODE], WITH_TOKENS));
 await ready(NODE);
-
-async function exportPrefix(page, prefix) {
-  await page.getByLabel("Prefix").fill(prefix);
-  const [download] = await Promise.all([page.waitForEvent("download"), act(page, "Export")]);
-  return { name: download.suggestedFilename(), mimeType: "application/octet-stream", buffer: await buffer(await download.createReadStream()) };
-}
-
-async function importFile(page, prefix, file) {
-  await page.getByLabel("Prefix").fill(prefix);
-  const [chooser] = await Promise.all([page.waitForEvent("filechooser"), act(page, "Import…")]);
-  await chooser.setFiles(file);
-}
 
 test("Consul's keys return from a file with their bytes and flags", async () => {
   const client = consul(NODE);

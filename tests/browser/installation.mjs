@@ -12,7 +12,7 @@ import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const REGIONS = ["us", "eu", "ap"];
-const MACHINES = ["etcd", "hub-1", "hub-2", "hub-3", "gateway"];
+const MACHINES = ["etcd", "hub-1", "hub-2", "hub-3", "gateway", "witness"];
 const FIRST = "us/hub-1";
 
 export const directory = mkdtempSync(`${tmpdir()}/meridian-browser-`);
@@ -21,7 +21,7 @@ const processes = new Map();
 
 export const token = randomUUID();
 
-function ip(machine) {
+export function ip(machine) {
   const [region, name] = machine.split("/");
   return `127.${network}.${REGIONS.indexOf(region)}.${MACHINES.indexOf(name) + 1}`;
 }
@@ -100,7 +100,7 @@ export const run = (node) => launch(node, process.env.MERIDIAN, "run", `--dir=${
 function setUp(node, settings) {
   const [region, name] = node.split("/");
   const isHub = name.startsWith("hub");
-  const invite = () => JSON.parse(meridian("token", `--dir=${FIRST}`, isHub ? "--site" : "--gateway", region, "--json")).tokens[0].token;
+  const invite = () => JSON.parse(meridian("token", `--dir=${FIRST}`, isHub ? "--site" : `--${name}`, region, "--json")).tokens[0].token;
   const command = node === FIRST ? ["init", `--region=${region}`] : ["join", invite()];
   if (isHub && region === "eu") command.push(`--endpoints=http://${ip(`${region}/etcd`)}:2379`);
   meridian(...command, `--dir=${node}`, `--name=${name}`, `--address=${ip(node)}`);

@@ -125,7 +125,7 @@ test("stopped machines are one item, with its consequences and one command", asy
   const page = await open("us/hub-1");
   const only = "#attention > ul > li:only-child";
   signal("ap/hub-3");
-  await see(page, only, /^ap\/hub-3 does not respond.*ap has 2 of its 3 machines.*meridian remove ap\/hub-3/);
+  await see(page, only, /^ap\/hub-3 does not respond.*ap has 2 of its 3 machines.*meridian remove ap\/hub-3.*meridian run --dir/);
   await checkLayout(page, "one-machine");
   signal("ap/hub-1");
   await see(page, only, /^ap\/hub-1 and ap\/hub-3 do not respond.*the arbiter.*meridian recover --dry-run.*on ap\/hub-2/);
@@ -201,7 +201,7 @@ test("a gateway follows the loss of the arbiter, of the home, and of itself", as
   const link = page.getByLabel("Help: ").first();
   const code = (await link.getAttribute("aria-label")).replace("Help: ", "");
   const [help] = await Promise.all([page.context().waitForEvent("page"), link.click()]);
-  await see(help, "body", `### ${code}`);
+  await see(help, "h3", code);
   await help.close();
   signal("eu");
   await see(page, "h1", "The home is unavailable");

@@ -8,6 +8,7 @@ mod expiry;
 mod faults;
 mod machines;
 mod nacos;
+mod operator;
 mod probes;
 mod progress;
 mod requests;

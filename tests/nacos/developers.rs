@@ -113,7 +113,7 @@ impl Developer {
 
         same(
             "an export",
-            self.names(json!("export")).await?,
+            self.names(json!({"export": {}})).await?,
             [own, shared],
         )?;
 
@@ -139,7 +139,31 @@ impl Developer {
             self.expect_refusal(request, "only operators").await?;
         }
 
+        let missing = format!("{foreign}-missing");
+        let read = json!({"read": [own, shared, foreign]});
+        same("a comparison", self.names(read).await?, [own, shared])?;
         let current = self.send(json!({"key": shared, "command": "get"})).await?;
+        ensure!(current[0]["is_deletable"] == false, "{current:?}");
+        let writes = [
+            (shared, &current[0]["version"]),
+            (foreign, &Value::Null),
+            (&missing, &Value::Null),
+        ];
+        let import =
+            json!({"import": writes.map(|(key, version)| (key, write(version)["write"].take()))});
+        let lines = self
+            .send(json!({"prefix": true, "command": import}))
+            .await?;
+        let reasons = lines.iter().filter_map(|line| {
+            line["reason"]
+                .as_str()?
+                .strip_prefix("this login has no permission to ")
+        });
+        same(
+            "an import",
+            Vec::from_iter(reasons),
+            vec!["write it", "read it", "read it"],
+        )?;
         let request = json!({"key": shared, "command": write(&current[0]["version"])});
         self.expect_refusal(request, "may not write").await?;
         let current = self.send(json!({"key": own, "command": "get"})).await?;

@@ -41,6 +41,9 @@ pub(crate) enum Campaign {
         /// The round trip between two regions, in milliseconds.
         #[arg(long, default_value_t = 40)]
         round_trip_ms: u32,
+        /// The memory of each node in MiB, which none may exceed.
+        #[arg(long, default_value_t = 512)]
+        memory_mib: u32,
         #[command(flatten)]
         workload: Workload,
     },
@@ -151,10 +154,11 @@ impl Campaign {
                 bucket,
                 balancers,
                 round_trip_ms,
+                memory_mib,
                 workload,
             } => {
                 let settings = format!(
-                    "{} DURABILITY={durability} THREE_SITES={three_sites} BUCKET={bucket} BALANCERS={balancers} RTT_MS={round_trip_ms}",
+                    "{} DURABILITY={durability} THREE_SITES={three_sites} BUCKET={bucket} BALANCERS={balancers} RTT_MS={round_trip_ms} MEMORY_MIB={memory_mib}",
                     length.settings()
                 );
                 workload.run(workspace, FAULTS, &settings)

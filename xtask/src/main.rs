@@ -19,6 +19,7 @@ mod long_test;
 mod macos;
 mod nextest;
 mod process;
+mod scripts;
 mod setup;
 mod sim;
 mod stages;
@@ -99,6 +100,8 @@ enum Command {
 enum Linter {
     /// Check dependencies between components, import cycles, source conventions and shell scripts.
     Tidy,
+    /// Lint the JavaScript, Python and shell scripts, and check the types of JavaScript.
+    Scripts,
     /// Build the docs into target/book, and check their links.
     Book,
     /// Check dependencies for security advisories, licences and sources.
@@ -161,6 +164,7 @@ fn run(cli: Cli) -> Result<()> {
 fn lint(workspace: &Workspace, linter: &Linter) -> Result<()> {
     match linter {
         Linter::Tidy => tidy::run(workspace),
+        Linter::Scripts => scripts::run(workspace),
         Linter::Book => book::build(workspace, &book::install_tools(workspace)?),
         Linter::Deny => deny::run(workspace, Err),
         Linter::Macos => macos::install_target(workspace).and_then(|()| macos::check(workspace)),

@@ -54,6 +54,9 @@ const NACOS_GO_CLIENT: &str = "tests/nacos/clients/client.go";
 const NACOS_POM: &str = "tests/nacos/clients/pom.xml";
 const SPRING_EXAMPLE: &str = "deploy/examples/spring-cloud";
 
+/// The folder whose `package.json` has the linters for JavaScript and the driver of Chromium.
+pub(crate) const NODE_PROJECT: &str = "tests/browser";
+
 /// Allows for a slow network, and for a Rust build that runs at the same time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(20);
 
@@ -113,6 +116,12 @@ const SYSTEM_TOOLS: &[SystemTool] = &[
                 && Path::new("/usr/lib/python3/dist-packages/kazoo").exists()
         },
         packages: &["zookeeper", "python3-kazoo"],
+    },
+    SystemTool {
+        name: "Chromium",
+        needed_by: Tests::Default,
+        is_installed: || chromium().is_some(),
+        packages: &["chromium"],
     },
     SystemTool {
         name: "Debian's etcd",
@@ -433,6 +442,36 @@ pub(crate) fn debian_programs(programs: &[(&str, &str)]) -> Result<()> {
     }
     debian::install(&packages)
         .with_context(|| format!("install the packages {}", packages.join(" ")))
+}
+
+pub(crate) fn chromium() -> Option<PathBuf> {
+    let chosen = env::var_os("CHROMIUM").map(PathBuf::from);
+    chosen.or_else(|| process::on_path("chromium"))
+}
+
+/// Installs the packages of [`NODE_PROJECT`], unless they are newer than its lock file.
+pub(crate) fn node_packages(workspace: &Workspace) -> Result<()> {
+    languages::NODE.require()?;
+    let project = workspace.root().join(NODE_PROJECT);
+    let modified = |name| {
+        project
+            .join(name)
+            .metadata()
+            .and_then(|file| file.modified())
+            .ok()
+    };
+    // npm writes this file last.
+    if modified("node_modules/.package-lock.json") >= modified("package-lock.json") {
+        return Ok(());
+    }
+    let flags = [
+        "ci",
+        "--silent",
+        "--ignore-scripts",
+        "--no-audit",
+        "--prefix",
+    ];
+    download(Command::new("npm").args(flags).arg(project))
 }
 
 /// Installs Prometheus, which only the tests of the alerts need.

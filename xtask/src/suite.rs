@@ -20,7 +20,7 @@ pub(crate) enum Suite {
     Adoption(Binary),
     /// Trigger each alert rule with a real fault, and run the dashboard's queries. Needs prometheus and promtool in PATH.
     Alerts,
-    /// Test the status page and the data page in Chromium.
+    /// Run the tests of the pages in Chromium alone, or with another binary. `test-all` runs them too.
     Browser(browser::Options),
     /// Operate the Helm chart in three Kubernetes clusters, as root. Installs Kubernetes and Helm with micromamba.
     Chart(Binary),

@@ -5,11 +5,11 @@ use std::{fs::File, io::Write, path::Path, process::Command};
 use anyhow::{Context, Result};
 
 use crate::{
-    book, build, campaign, deny,
+    book, browser, build, campaign, deny,
     long_test::Binary,
     macos,
     nextest::{self, Nextest},
-    process,
+    process, scripts,
     setup::{self, Tests},
     stages::{concurrently, report, stage},
     suite::Suite,
@@ -37,7 +37,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     report(workspace, Tests::Default, |skipped| {
         lint(workspace, || {
             install(workspace, Tests::Default)?;
-            check_book_and_workflow(workspace, skipped)
+            check_other_files(workspace, skipped)
         })?;
         let targets = nextest::targets(workspace, &["default", "conformance"])?;
         let tests = Nextest::prepare(workspace, skipped)?;
@@ -52,7 +52,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
                         .command("default")
                         .args(nextest::without_simulations()),
                 )?;
-                run("conformance", &mut tests.command("conformance"))
+                run("conformance", &mut tests.command("conformance"))?;
+                test_pages(workspace, skipped, browser::SAMPLE)
             },
             || run("simulations", &mut tests.simulations()),
         )
@@ -89,7 +90,7 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
     if options.names.is_empty() {
         lint(workspace, || {
             install(workspace, Tests::All)?;
-            check_book_and_workflow(workspace, skipped)
+            check_other_files(workspace, skipped)
         })?;
         check_dependencies_and_docs(workspace, skipped)?;
         stage("macos", || match macos::install_target(workspace) {
@@ -119,10 +120,11 @@ fn test_all(workspace: &Workspace, skipped: &Path, options: &AllOptions) -> Resu
         run("build tests", tests.command("all").arg("--no-run"))?;
         concurrently(
             || {
-                run(
+                let result = run(
                     "test",
                     tests.command("all").args(nextest::without_simulations()),
-                )
+                );
+                result.and(test_pages(workspace, skipped, browser::ALL))
             },
             || {
                 run(
@@ -165,22 +167,31 @@ pub(crate) fn install(workspace: &Workspace, tests: Tests) -> Result<()> {
     stage("setup", || setup::install(workspace, tests))
 }
 
-fn check_book_and_workflow(workspace: &Workspace, skipped: &Path) -> Result<()> {
-    let skip_outside_ci = |name, needed, error| {
-        if setup::is_ci() {
-            Err(error)
-        } else {
-            skip(skipped, name, needed, &error)
+/// Runs the browser tests in the file `name`.
+fn test_pages(workspace: &Workspace, skipped: &Path, name: &str) -> Result<()> {
+    let binary = workspace.binary("debug", "meridian");
+    stage("browser", || {
+        match browser::command(workspace, &binary, &[name]) {
+            Ok(mut node) => process::run(&mut node),
+            Err(error) => skip_outside_ci(skipped, "browser", "Node.js and Chromium", error),
         }
-    };
+    })
+}
+
+/// Lints the scripts, the book and the workflow.
+fn check_other_files(workspace: &Workspace, skipped: &Path) -> Result<()> {
+    stage("scripts", || match setup::node_packages(workspace) {
+        Ok(()) => scripts::run(workspace),
+        Err(error) => skip_outside_ci(skipped, "scripts", "Node.js", error),
+    })?;
     stage("book", || match book::install_tools(workspace) {
         Ok(tools) => book::build(workspace, &tools),
-        Err(error) => skip_outside_ci("book", "mdbook and lychee", error),
+        Err(error) => skip_outside_ci(skipped, "book", "mdbook and lychee", error),
     })?;
     stage("workflow", || {
         match setup::conda_program(workspace, "actionlint", "1.7.12") {
             Ok(program) => process::run(workspace.program(program).arg(".github/workflows/ci.yml")),
-            Err(error) => skip_outside_ci("workflow", "actionlint", error),
+            Err(error) => skip_outside_ci(skipped, "workflow", "actionlint", error),
         }
     })
 }
@@ -205,6 +216,14 @@ fn check_dependencies_and_docs(workspace: &Workspace, skipped: &Path) -> Result<
         stage(name, || process::run(&mut command))?;
     }
     Ok(())
+}
+
+fn skip_outside_ci(skipped: &Path, name: &str, needed: &str, error: anyhow::Error) -> Result<()> {
+    if setup::is_ci() {
+        Err(error)
+    } else {
+        skip(skipped, name, needed, &error)
+    }
 }
 
 /// Adds a check to the list that [`report`] prints.

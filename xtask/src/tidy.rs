@@ -4,11 +4,11 @@ mod cycles;
 mod dependencies;
 mod shell;
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::workspace::Workspace;
+use crate::{scripts::Language, workspace::Workspace};
 
 /// Code that must be deterministic, and the identifiers that it must not use.
 const DETERMINISTIC: &[&str] = &[
@@ -109,46 +109,17 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of every Rust file and shell script by its relative path. The workspace need not be a git clone.
+/// Returns the text of every Rust file and shell script by its relative path.
 fn read_files(workspace: &Workspace) -> Result<BTreeMap<String, String>> {
-    let root = workspace.root();
     let mut sources = BTreeMap::new();
-    let mut directories = vec![root.to_owned()];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            let path = entry.path();
-            if entry.file_type()?.is_dir() {
-                if has_sources(&path) {
-                    directories.push(path);
-                }
-            } else if is_source(&path) {
-                let name = path.strip_prefix(root)?.display().to_string();
-                let text =
-                    fs::read_to_string(&path).with_context(|| format!("cannot read {name}"))?;
-                sources.insert(name, text);
-            }
+    for name in workspace.files()? {
+        let path = workspace.root().join(&name);
+        if name.ends_with(".rs") || Language::of(&path) == Some(Language::Shell) {
+            let text = fs::read_to_string(&path).with_context(|| format!("cannot read {name}"))?;
+            sources.insert(name, text);
         }
     }
     Ok(sources)
-}
-
-fn is_source(file: &Path) -> bool {
-    match file.extension() {
-        Some(extension) => extension == "rs" || extension == "sh",
-        None => fs::read_to_string(file).is_ok_and(|text| {
-            let first = text.lines().next().unwrap_or_default();
-            first.starts_with("#!") && first.ends_with("sh")
-        }),
-    }
-}
-
-/// Excludes hidden directories except `.ci`, and those with downloads or the results of a build.
-fn has_sources(directory: &Path) -> bool {
-    let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    let is_cache = directory.join("CACHEDIR.TAG").exists();
-    let is_hidden = name.starts_with('.') && name != ".ci";
-    !(is_hidden || name == "node_modules" || name == "target" || is_cache)
 }
 
 /// A protocol is a folder with `gateway/NAME/src/settings.rs`.

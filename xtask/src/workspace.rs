@@ -49,6 +49,25 @@ impl Workspace {
         &self.root
     }
 
+    /// Returns the relative paths of the project's own files. The workspace need not be a git clone.
+    pub(crate) fn files(&self) -> Result<Vec<String>> {
+        let mut files = Vec::new();
+        let mut directories = vec![self.root.clone()];
+        while let Some(directory) = directories.pop() {
+            for entry in std::fs::read_dir(directory)? {
+                let entry = entry?;
+                let path = entry.path();
+                if !entry.file_type()?.is_dir() {
+                    files.push(path.strip_prefix(&self.root)?.display().to_string());
+                } else if has_sources(&path) {
+                    directories.push(path);
+                }
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+
     pub(crate) fn metadata(&self) -> &Metadata {
         &self.metadata
     }
@@ -88,4 +107,12 @@ impl Workspace {
         }
         command
     }
+}
+
+/// Excludes hidden directories except `.ci`, and those with downloads or the results of a build.
+fn has_sources(directory: &Path) -> bool {
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
+    let is_cache = directory.join("CACHEDIR.TAG").exists();
+    let is_hidden = name.starts_with('.') && name != ".ci";
+    !(is_hidden || name == "node_modules" || name == "target" || is_cache)
 }

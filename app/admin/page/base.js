@@ -53,17 +53,34 @@ const date = (unix) => new Date(unix * 1000).toLocaleString([], { ...TIME, year:
 
 // Requests
 
+// The browser's own messages for these name neither the cause nor the fix. The request may have had its effect.
+const lostConnection = () => Object.assign(new Error("The connection to the node has failed"), { isLost: true });
+const foreignResponse = (status) => Object.assign(new Error(`A proxy has responded in place of the node, with status ${status}`), { isLost: true, status });
+
 async function request(path, { token = sessionStorage.token, ...options }) {
-  const response = await fetch(path, { headers: token ? { authorization: `Bearer ${token}` } : {}, redirect: "error", ...options });
-  if (response.ok) return response;
-  throw Object.assign(new Error((await response.text()).trim()), { status: response.status });
+  let response;
+  let text;
+  try {
+    response = await fetch(path, { headers: token ? { authorization: `Bearer ${token}` } : {}, redirect: "error", ...options });
+    if (!response.ok) text = (await response.text()).trim();
+  } catch {
+    throw lostConnection();
+  }
+  const type = response.headers.get("content-type") ?? "";
+  if (response.ok && type.startsWith("application/json")) return response;
+  if (!text || type.startsWith("text/html")) throw foreignResponse(response.status);
+  throw Object.assign(new Error(text), { status: response.status });
 }
 
-const get = async (path, token) => (await request(path, { token, signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
+async function get(path, token) {
+  const response = await request(path, { token, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return response.json().catch(() => Promise.reject(lostConnection()));
+}
 
 async function* jsonLines(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
+  const read = () => reader.read().catch(() => Promise.reject(lostConnection()));
+  for (let rest = "", chunk; !(chunk = await read()).done;) {
     const lines = (rest + chunk.value).split("\n");
     rest = lines.pop();
     yield* lines.map((line) => JSON.parse(line));
@@ -72,8 +89,13 @@ async function* jsonLines(response) {
 
 // Logging in
 
+/** Also drops a token that the node no longer accepts. Its local one changes with each start. */
 async function fetchSession() {
-  session = await get("session.json").catch(() => session);
+  const { token } = sessionStorage;
+  const fetched = await get("session.json").catch(() => null);
+  if (!fetched || token !== sessionStorage.token) return;
+  session = fetched;
+  if (!session.operator) delete sessionStorage.token;
 }
 
 function requireSecureContext() {
@@ -83,7 +105,8 @@ function requireSecureContext() {
 /** Keeps a token for this tab. Throws unless the node accepts it. */
 async function logInAsOperator(token) {
   requireSecureContext();
-  const granted = await get("session.json", token);
+  // A browser refuses to send other characters.
+  const granted = /^[!-~]+$/.test(token) && await get("session.json", token);
   if (!granted.operator) throw new Error("This node does not accept the token.");
   forgetLogin();
   sessionStorage.token = token;

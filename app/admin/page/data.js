@@ -43,6 +43,18 @@ function showPage() {
   $($("login-kind").value === ETCD ? "user" : "token").focus();
 }
 
+/** Shows the form again after the node has rejected a login that worked before. An unsaved edit is kept. */
+function endLogin() {
+  if ($("data").hidden) return;
+  forgetLogin();
+  session.operator = false;
+  developer = tree = null;
+  view = { ...view };
+  ["key-content", "tree"].forEach((id) => $(id).replaceChildren());
+  showPage();
+  fill($("login-error"), "The node no longer accepts your login. Log in again.");
+}
+
 function showLoginFields() {
   const kind = $("login-kind").value;
   $("operator-hint").hidden = kind !== OPERATOR;
@@ -93,11 +105,10 @@ $("etcd-login").onkeydown = (event) => {
 };
 
 // A reload leaves no key, value or password of the former user in the page.
-ACTIONS.account = () => {
+ACTIONS.account = () => afterDraft(() => {
   forgetLogin();
-  draft = null;
   location.reload();
-};
+});
 
 async function start() {
   const [served] = await Promise.all([get("names.json"), fetchSession()]);
@@ -111,5 +122,5 @@ async function start() {
 
 start().catch((error) => {
   $("sign-in").hidden = false;
-  fill($("login-error"), `This node does not respond: ${error.message}. Reload the page, or open that of another node.`);
+  fill($("login-error"), `${error.message}. Reload the page, or open that of another node.`);
 });

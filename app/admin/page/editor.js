@@ -10,9 +10,12 @@ const CHECK_DELAY_MS = 200;
  * The last edit that was neither saved nor cancelled. It survives a visit to another view.
  *
  * `current` is what the node has sent for the key, or nothing for a new one. `opened` is from `openContent`, `text` is
- * in the editor, and `syntax` is set once it is known.
+ * in the editor, and `syntax` is set once it is known. `isSyntaxChosen` says that a person has selected it.
  */
 let draft = null;
+
+/** The key of the last write that failed. Without a response, it may have been made. */
+let unconfirmedKey = null;
 
 const hasUnsavedText = () => draft != null && draft.text !== draft.opened.text;
 
@@ -26,7 +29,7 @@ function keyDetails({ current: [current] }) {
   };
   const edit = link("Edit…", withCurrent(editKey), ".primary");
   edit.disabled = Boolean(current?.read_only);
-  const actions = current ? [edit, link("Delete…", withCurrent((now) => reviewChange(now, null)))] : link("Create…", () => createKey(key));
+  const actions = current ? [edit, current.is_deletable && link("Delete…", withCurrent((now) => reviewChange(now, null)))] : link("Create…", () => createKey(key));
   return ["Key ",
     h("div.row", view.names !== SERVICES && actions, viewLink("history", key, "Its history"),
       protocols.get(view.names)?.has_listeners && !developer && viewLink("listeners", key, "Its listeners"),
@@ -70,11 +73,32 @@ function editKey(current) {
 }
 
 function startDraft(key, current, content) {
-  const opened = openContent(content);
-  draft = { names: view.names, key, current, opened, text: opened.text, syntax: null };
-  // The syntax of a stored value must not depend on an edit, or a mistake could turn the check off.
-  if (current) draft.syntax = draftSyntax();
-  showEditor();
+  const { names } = view;
+  if (current && hasUnsavedText() && draft.names === names && draft.key === key) return showEditor();
+  afterDraft(() => {
+    const opened = openContent(content);
+    draft = { names, key, current, opened, text: opened.text, syntax: null, isSyntaxChosen: false };
+    // The syntax of a stored value must not depend on an edit, or a mistake could turn the check off.
+    if (current) draft.syntax = draftSyntax();
+    showEditor();
+  });
+}
+
+/** Runs something that ends the draft. If that has unsaved text, it asks first. */
+function afterDraft(next) {
+  const discard = () => {
+    draft = null;
+    next();
+  };
+  if (!hasUnsavedText()) return discard();
+  showKeysOutcome("ok", "");
+  showContent(h("h3", "Discard your changes?"), draftReminder(discard));
+}
+
+/** Returns the type that a write of the draft sets, in a protocol whose values have one. */
+function draftType() {
+  const isWanted = !draft.current || draft.isSyntaxChosen;
+  return isWanted && protocols.get(draft.names)?.types?.includes(draftSyntax()) ? draftSyntax() : null;
 }
 
 const draftContent = () => ({ text: draft.text, escaped: draft.opened.escaped });
@@ -88,7 +112,7 @@ function discardDraft() {
 }
 
 /** Offers a draft that another view has replaced. */
-function draftReminder() {
+function draftReminder(discard = discardDraft) {
   if (!hasUnsavedText()) return null;
   const resume = () => {
     history.pushState(null, "", fragment("key", draft.key, draft.names));
@@ -96,7 +120,7 @@ function draftReminder() {
   };
   return h("div.row.reminder",
     h("span.status.warning", "Your changes of ", h("code", draft.key), " are not written yet."),
-    link("Continue", resume), link("Discard", discardDraft));
+    link("Continue", resume), link("Discard", discard));
 }
 
 function showEditor() {
@@ -150,25 +174,28 @@ function showEditor() {
     check();
   };
   syntax.onchange = () => {
-    draft.syntax = syntax.value;
+    Object.assign(draft, { syntax: syntax.value, isSyntaxChosen: true });
     check();
   };
   check();
   (current ? editor : name).focus();
+  name.setSelectionRange(key.length, key.length);
 }
 
 /** Without `content`, the change deletes the key. Otherwise `content` is that of the draft. */
 function reviewChange(current, content) {
   const verb = !content ? "Delete" : current ? "Save" : "Create";
-  const confirm = confirmButton(verb, () => writeKey(current, content));
+  const type = content && draftType();
+  const confirm = confirmButton(verb, () => writeKey(current, content, type));
   const problem = content && draftProblem();
   const override = h("input", { type: "checkbox" });
   confirm.disabled = Boolean(problem);
   override.onchange = () => (confirm.disabled = !override.checked);
   const creationNote = protocols.get(view.names)?.creation_note;
   showContent(h("h3", `${verb} `, h("code", view.key)),
-    current?.value.label && h("p.muted", content ? `It keeps: ${current.value.label}.`
-      : `It has: ${current.value.label}. This page cannot bring back a key that had a lease or a lock.`),
+    current?.value.label && !type && h("p.muted", content ? `It keeps: ${current.value.label}.`
+      : `It has: ${current.value.label}. An undo cannot bring back a lock, or a lease that has ended.`),
+    type && h("p.muted", `Its type will be ${type}.`),
     !current && creationNote && h("p.muted", creationNote),
     difference(textOf(current?.content ? current : current?.value), content?.text),
     problem && h("p.status.colored.critical", { id: "syntax-check" }, describeProblem(problem)),
@@ -176,23 +203,27 @@ function reviewChange(current, content) {
     h("div.row", confirm, content && link("Back", showEditor), link("Cancel", content ? discardDraft : followUrl)));
 }
 
-async function writeKey(current, content) {
+async function writeKey(current, content, attribute) {
   const { key } = view;
-  const result = await askKeys({ command: { write: { version: current?.version ?? null, content } } });
+  const isRepeated = unconfirmedKey === key;
+  const result = await askKeys({ command: { write: { version: current?.version ?? null, content, attribute } } },
+    "The change may have been made. Press the button again to find out: nothing is written twice.");
+  unconfirmedKey = result ? null : key;
   if (!result) return;
-  if (result.skipped.length > 0) return showRefusal(current, content, result.skipped[0].reason);
-  const { revisions } = result.last;
+  if (result.skipped.length > 0) return showRefusal(current, content, result.skipped[0].reason, isRepeated);
+  const { changed, revisions } = result.last;
   if (content) draft = null;
   forgetTree();
   await openView("key", key, { values: Boolean(content) });
-  showKeysOutcome("ok", `${content ? "Saved" : "Deleted"}${revisions ? ` in revision ${revisions}` : ""}. `);
+  const already = content ? "The key has this value already" : "The key is gone already";
+  showKeysOutcome("ok", `${content ? "Saved" : "Deleted"}${revisions ? ` in revision ${revisions}` : ""}. ${changed ? "" : `${already}.`}`);
   // A deleted key could return without its lease, and then hold a lock for ever.
   const leased = Boolean(content);
   if (revisions) $("keys-outcome").append(link("Undo this…", () => planUndo({ key, prefix: false }, { revisions, leased })));
 }
 
 /** After a concurrent change, keeps the draft and compares it with the new value. */
-async function showRefusal(seen, content, reason) {
+async function showRefusal(seen, content, reason, isRepeated) {
   const lines = await askKeys({ values: true });
   if (!lines) return;
   const [current] = lines.current;
@@ -202,7 +233,8 @@ async function showRefusal(seen, content, reason) {
   if (current || content) reviewChange(current, content);
   else await showKeys(view);
   const conflict = !seen ? "this key exists already" : `someone has ${current ? "changed" : "deleted"} this key meanwhile`;
-  showKeysOutcome("warning", `Nothing was written, because ${conflict}.${current ? " The difference is now from its current value." : ""}`);
+  const outcome = isRepeated ? `Your first attempt may have been written, but ${conflict}. Its history shows that.` : `Nothing was written, because ${conflict}.`;
+  showKeysOutcome("warning", `${outcome}${current ? " The difference is now from its current value." : ""}`);
 }
 
 addEventListener("beforeunload", (event) => {

@@ -1,4 +1,4 @@
-// The views of the data page: keys, search, leases, history and undo. All of them use POST /keys, or its twin for developers.
+// The views of the data page: keys, search and leases. All of them use POST /keys, or its twin for developers.
 //
 // Clients choose the keys and values. The node escapes them, and they enter the page only as text nodes.
 "use strict";
@@ -11,12 +11,15 @@ const PAGE_ROWS_WITH_VALUES = 50;
 const PREVIEW_CHARACTERS = 2000;
 
 /** The lines that can come before the last one of a response. */
-const LINE_KINDS = ["key", "change", "skipped", "note", "current", "entry", "title", "listener", "owner", "lock", "service", "query", "instance", "answer"];
+const LINE_KINDS = ["key", "change", "skipped", "note", "current", "entry", "title", "listener", "owner", "lock", "service", "query", "instance", "answer", "earlier", "datacenter"];
 
 const ETCD = "etcd";
 const SERVICES = "services";
 
-/** What is shown. It has the fields of a request. */
+/**
+ * What is shown. It has the fields of a request.
+ * @type {any}
+ */
 let view = null;
 
 /** How to present the names of each protocol that the node serves, and those of the catalog. */
@@ -28,20 +31,33 @@ const rootOf = (names) => protocols.get(names)?.root ?? "";
 
 /** Sends a request, and returns its lines by kind. `last` is the line that ends it. */
 async function sendKeys(fields, onProgress) {
-  const body = JSON.stringify({ limit: fields.values ? PAGE_ROWS_WITH_VALUES : PAGE_ROWS, exact: fields.command !== "get", ...fields, ...loginFields() });
+  const body = JSON.stringify({ limit: fields.values ? PAGE_ROWS_WITH_VALUES : PAGE_ROWS, exact: fields.command !== "get", interface: "page", ...fields, ...loginFields() });
   const lines = Object.fromEntries(LINE_KINDS.map((kind) => [kind, []]));
-  for await (const line of jsonLines(await request(keysPath(), { method: "POST", body }))) {
-    if (line.line === "failed") throw new Error(line.why);
-    if (line.line === "progress") onProgress?.(line);
-    else if (line.line in lines) lines[line.line].push(line);
-    else lines.last = line;
+  try {
+    for await (const line of jsonLines(await request(keysPath(), { method: "POST", body }))) {
+      if (line.line === "failed") throw Object.assign(new Error(line.why), { needsLogin: line.needs_login });
+      if (line.line === "progress") onProgress?.(line);
+      else if (line.line in lines) lines[line.line].push(line);
+      else lines.last = line;
+    }
+  } catch (error) {
+    // A developer's token need not work for another protocol.
+    const isOwnLogin = developer && [developer.names, developer.names !== ETCD && SERVICES].includes(fields.names);
+    if (error.status === 401 || (error.needsLogin && isOwnLogin)) endLogin();
+    $("etcd-login").open ||= Boolean(error.needsLogin);
+    throw error;
   }
-  if (!lines.last) throw new Error("The connection ended early. The history shows whether a change was made.");
+  if (!lines.last) throw lostConnection();
+  if (fields.names === view?.names) fill($("datacenter"), lines.datacenter.map(({ name }) => `Datacenter ${name}`));
   return lines;
 }
 
-/** Sends a request for `view`, and shows its outcome. Returns nothing if it failed or another view is open by then. */
-async function askKeys(extra = {}) {
+/**
+ * Sends a request for `view`, and shows its outcome. Returns nothing if it failed or another view is open by then.
+ * @param {object} extra
+ * @param {string} [ifLost] What to do if there is no response.
+ */
+async function askKeys(extra = {}, ifLost) {
   const asked = view;
   showKeysOutcome("notice", "Working…");
   try {
@@ -52,13 +68,11 @@ async function askKeys(extra = {}) {
     showKeysOutcome("ok", "");
     return lines;
   } catch (error) {
-    if (view !== asked) return;
-    showKeysOutcome("critical", describeFailure(error));
-    $("etcd-login").open ||= error.message.includes("(--user)");
+    if (view === asked) showKeysOutcome("critical", describeFailure(error, ifLost));
   }
 }
 
-const describeFailure = (error) => error.message.replace(" (--user)", "");
+const describeFailure = (error, ifLost = "Retry, or open the page of another node.") => (error.isLost ? `${error.message}. ${ifLost}` : error.message);
 
 // Elements
 
@@ -102,7 +116,15 @@ function valueCell(value, wanted) {
 }
 
 const describeAuthor = ({ user, address, region, protocol }) => [user, address, region, protocol].filter(Boolean).join(" · ");
-const listSkipped = (skipped) => skipped.length > 0 && table(["Skipped", "Why"], skipped.map(({ key, reason }) => [h("code", key), reason]));
+
+/** Shows the first `count` of the items, and a button that adds as many again. */
+function growingList(items, count, render, start = 0) {
+  const left = items.length - start - count;
+  const button = left > 0 && link(`Show more (${left} left)`, () => button.replaceWith(growingList(items, count, render, start + count)));
+  return h("div", render(items.slice(start, start + count)), button);
+}
+
+const listSkipped = (skipped) => skipped.length > 0 && growingList(skipped, PAGE_ROWS, (rows) => table(["Skipped", "Why"], rows.map(({ key, reason }) => [h("code", key), reason])));
 const more = ({ last }) => last.more && h("p.muted", "There are more. Enter a longer prefix to see them.");
 
 // Addresses
@@ -132,7 +154,8 @@ const listKind = (names) => (names === SERVICES ? "catalog" : "list");
 const parentOf = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
 
 function openView(kind, key, extra = {}) {
-  history.pushState(null, "", fragment(kind, key));
+  // Unlike a URL, the state of an entry cannot come from someone else, so it may ask for values.
+  history.pushState(kind === "search" ? extra : null, "", fragment(kind, key));
   return showKeys({ ...viewOf(view.names, kind, key), ...extra });
 }
 
@@ -143,15 +166,17 @@ function followUrl() {
   // Unlike decodeURIComponent, this accepts a stray percent sign.
   const key = new URLSearchParams(`key=${encoded.replace(/[+&]/g, encodeURIComponent)}`).get("key");
   const [first] = sections();
-  showKeys(viewOf(names, kind, key) ?? viewOf(first, listKind(first), rootOf(first)));
+  showKeys({ ...(viewOf(names, kind, key) ?? viewOf(first, listKind(first), rootOf(first))), ...history.state });
 }
 
 // Views
 
 /** Sets `view`, and everything around the content. */
 function selectView(next) {
+  if (next.names !== view?.names) fill($("datacenter"));
   view = { values: false, ...next };
-  const { names, key } = view;
+  const { names, key, command, values } = view;
+  if (command.search) [$("search-text").value, $("search-values").checked] = [command.search.text, values];
   document.title = `${key || protocols.get(names)?.label || "Data"} · Meridian`;
   fill($("sections"), sections().map((section) => h("a",
     { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
@@ -167,7 +192,11 @@ function selectView(next) {
 async function showKeys(next) {
   selectView(next);
   $("key-content").replaceChildren();
+  const asked = view;
   const lines = await askKeys();
+  // Another option or another point in time may succeed.
+  if (!lines && view === asked && view.command.undo) showContent(null, undoOptions([$("keys-outcome").textContent]));
+  if (!lines && view === asked && (view.command.undo?.to || view.command.history?.until)) $("key-content").prepend(pointForm());
   if (!lines) return;
   const { key, prefix, values, command } = view;
   const kind = command.catalog ?? (typeof command === "string" ? command : Object.keys(command)[0]);
@@ -200,18 +229,22 @@ function listing({ key: entries, last }) {
 }
 
 function searchResults({ key: entries, last }) {
-  const rows = entries.map(({ key, value }) => [viewLink("key", key), valueCell(value, view.command.search.text)]);
+  const { text } = view.command.search;
+  const rows = entries.map(({ key, value }) => [viewLink("key", key), valueCell(value, text)]);
+  const nextPage = () => showKeys({ ...view, command: { search: { text, after: entries.at(-1).key } } });
   return ["Search for ",
-    rows.length ? table(["Name", "Value"], rows) : h("p", "Nothing was found."),
-    last.more && h("p.muted", "There are more. Search for a longer text to see them.")];
+    rows.length ? table(["Name", "Value"], rows) : h("p", view.values ? "No name and no value contains this text." : "No name contains this text."),
+    h("div.row", last.more && link("Next page", nextPage), !rows.length && !view.values && link("Search the values", () => openView("search", text, { values: true })))];
 }
 
 function owners(lines) {
-  const locks = lines.lock.map(({ name, key, owner, author, time, waiting }) => [h("code", name),
-    [viewLink("key", key, owner), h("div.muted", describeAuthor(author ?? {}))], time && date(Date.parse(time) / 1000), waiting]);
+  const holderCell = ({ key, owner, author }) => h("div", viewLink("key", key, owner), h("div.muted", describeAuthor(author ?? {})));
+  const locks = lines.lock.map(({ name, holders, count, waiting }) => [h("code", name),
+    [count === 0 && "nobody", ...holders.map(holderCell), count > holders.length && h("small.muted", `and ${count - holders.length} more`)],
+    holders.map(({ time }) => time && h("div", date(Date.parse(time) / 1000))), waiting ?? "unknown"]);
   const leases = lines.owner.map(({ owner, ttl, keys, count }) => [owner, ttl && `${ttl[0]} of ${ttl[1]} s`,
     [keys.map((key) => h("div", viewLink("key", key))), count > keys.length && h("small.muted", `and ${count - keys.length} more`)]]);
-  return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock or election", "Held by", "Requested", protocols.get(view.names)?.has_shared_locks ? "Waiting or sharing it" : "Waiting"], locks),
+  return ["Leases and locks in ", more(lines), locks.length > 0 && table(["Lock, semaphore or election", "Held by", "Requested", protocols.get(view.names)?.has_shared_locks ? "Waiting or sharing it" : "Waiting"], locks),
     leases.length ? table(["Lease or session", "Time left", "Keys"], leases) : h("p", "No key here has a lease or a session.")];
 }
 
@@ -222,73 +255,6 @@ function listeners({ listener, last }) {
     last.more && h("p.muted", "There are more."),
     h("p.muted", "These are the clients of this node. Each other gateway lists its own."),
     h("div.row", viewLink("key", view.key, "Show the key"))];
-}
-
-/** Lists the changes, the newest first. */
-function changes({ change: all }) {
-  const items = all.reverse().map((change, index) => h("li",
-    h("div.row",
-      h("strong", `Revision ${writeName(change)}`),
-      h("span", `${change.operation} `, viewLink("key", change.key)),
-      h("small.muted", change.time ? date(Date.parse(change.time) / 1000) : "time unknown"),
-      h("small.muted", describeAuthor(change.author ?? {})),
-      view.names !== SERVICES && h("div.buttons", undoButtons(change, index === 0))),
-    changeDetails(change)));
-  return ["History of ", items.length ? h("ol.changes", items) : h("p", "No changes found.")];
-}
-
-function changeDetails({ before, after }) {
-  if (view.values) return valueDifference(before, after);
-  return h("small.muted", [before, after].map((value) => (value ? describeValue(value) : "absent")).join(" → "));
-}
-
-/**
- * Names a change's write as an undo expects it. Several writes can share a revision.
- * @param {{revision: number, write?: number}} change
- * @returns {string}
- */
-function writeName({ revision, write }) {
-  return write ? `${revision}.${write}` : `${revision}`;
-}
-
-function undoButtons(change, isNewest) {
-  const { revision, after } = change;
-  const { key, prefix } = view;
-  const offer = (label, undo) => link(label, () => planUndo({ key, prefix }, undo));
-  return [
-    offer("Revert…", { revisions: writeName(change) }),
-    prefix && offer("Return to before…", { to: `${revision - 1}` }),
-    !prefix && after && !isNewest && offer("Roll back to this…", { to: `${revision}` }),
-  ];
-}
-
-/** Shows what an undo of a key or a prefix would change. */
-function planUndo(selection, undo) {
-  showKeys({ names: view.names, ...selection, values: true, command: { undo } });
-}
-
-function undoPlan(lines) {
-  const { plan, puts, deletes, skipped } = lines.last;
-  const items = lines.change.map(({ operation, key, before, after }) =>
-    h("li", h("div.row", h("span", `${operation} `, h("code", key))), valueDifference(before, after)));
-  return [plan.to ? `Return to revision ${plan.to}: ` : `Revert revision ${view.command.undo.revisions}: `,
-    h("div.row", h("strong", `${puts} to put, ${deletes} to delete, ${skipped} skipped.`),
-      puts + deletes > 0 && confirmButton("Make these changes", () => applyUndo(plan))),
-    h("ol.changes", items), listSkipped(lines.skipped)];
-}
-
-async function applyUndo(plan) {
-  $("key-content").replaceChildren();
-  const result = await askKeys({ command: { undo: { ...view.command.undo, confirm: plan } } });
-  forgetTree();
-  updateTree();
-  if (!result) return;
-  const { changed, skipped, revisions } = result.last;
-  const { key, prefix } = view;
-  const takeBack = () => planUndo({ key, prefix }, revisions ? { revisions } : { to: `${plan.at}` });
-  showKeysOutcome(skipped ? "warning" : "ok", `Changed ${changed} keys, skipped ${skipped}.`);
-  showContent(viewLink(prefix ? "list" : "key", key, prefix ? "Show the keys" : "Show the key"),
-    listSkipped(result.skipped), changed > 0 && link(revisions ? "Undo this…" : "Undo this and all later changes…", takeBack));
 }
 
 $("key-form").onsubmit = (event) => {
@@ -302,9 +268,12 @@ $("search-form").onsubmit = (event) => {
 };
 $("key-history").onclick = () => openView("changes", view.names === SERVICES ? "" : $("key-prefix").value);
 $("key-owners").onclick = () => openView("owners", $("key-prefix").value);
-$("key-new").onclick = () => createKey($("key-prefix").value);
+$("key-new").onclick = () => {
+  const typed = $("key-prefix").value;
+  createKey(typed === view.key && !view.prefix ? parentOf(typed) : typed);
+};
 // A link to the current URL causes no event, although a plan or an editor may have replaced its view.
 $("data").onclick = ({ target }) => {
   if (target.closest("a")?.hash === location.hash) followUrl();
 };
-addEventListener("hashchange", followUrl);
+addEventListener("popstate", followUrl);

@@ -37,7 +37,7 @@ function showVerdict({ level, title, detail }, facts = []) {
 
 function findingItem({ level, text, nodes, names_nodes, consequences, fix, command: line, run_on, code }) {
   const names = nodes.slice(0, 3).join(", ") + (nodes.length > 3 ? ` and ${nodes.length - 3} more` : "");
-  const href = `docs/runbook.md#:~:text=${encodeURIComponent(`### ${code}`).replaceAll("-", "%2D")}`;
+  const href = `docs/${encodeURIComponent(code)}`;
   return h("li",
     h(`p.status.${level}`, { title: level }, names_nodes ? h("strong", text) : [names && h("strong", `${names}: `), withCode(text)]),
     consequences.length > 0 && h("ul.consequences", consequences.map((one) => h("li", withCode(one)))),
@@ -54,7 +54,7 @@ function etcdFields({ members, database_bytes, quota_bytes, free_disk_bytes }) {
     field("Free disk", amount(free_disk_bytes, "bytes")));
 }
 
-function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, etcd, nodes }) {
+function regionCard({ name, role, level, state, if_lost, lag, staleness_ms, standby, etcd, nodes }) {
   const count = (all) => {
     if (all.some((node) => node.level === "unknown")) return "unknown";
     return all.length ? `${all.filter((node) => node.responds).length} of ${all.length} up` : null;
@@ -67,6 +67,7 @@ function regionCard({ name, role, level, state, if_lost, staleness_ms, standby, 
     h("dl",
       field("Hubs", count(nodes.filter((node) => node.is_hub))),
       field("Gateways", count(nodes.filter((node) => node.is_gateway))),
+      field("Behind the home", lag),
       field("Verified", standby?.last_verification),
       field(`If ${name} is lost`, if_lost),
       field("Staleness", amount(staleness_ms))),
@@ -88,7 +89,8 @@ function render() {
   fill($("regions"),
     regions.filter((region) => !region.link).map(regionCard),
     h("ul", regions.filter((region) => region.link).map((region) => h("li", linkLabel(region.link), regionCard(region)))));
-  fill($("moves"), moves.length === 0 ? h("p.muted", "The home has never moved.") : table(
+  const withoutMoves = overview.epoch > 0 ? "The home has never moved." : "This node has no record of moves.";
+  fill($("moves"), moves.length === 0 ? h("p.muted", withoutMoves) : table(
     ["Move", "Kind", "Regions", "Time", "Result"],
     moves.map((move) => [move.number, h(`div.status.${move.level}`, move.kind), `${move.from ?? ""} → ${move.to}`,
       move.at_unix && date(move.at_unix), move.result])));
@@ -150,6 +152,7 @@ async function refresh() {
   try {
     overview = await get("overview.json");
     render();
+    await loadSession();
   } catch (error) {
     if (error.status !== 401) return showOutdated("Unknown: this node does not respond", `${error.message}. Open the page of another node.`);
     overview = null;
@@ -263,7 +266,7 @@ async function run(path) {
     }
   } catch (error) {
     // Other statuses may come from a proxy, after the action has started.
-    if (error.status < 500) last = { line: "failed", why: error.message, what_to_do: "Nothing was started" };
+    if (error.status < 500 && !error.isLost) last = { line: "failed", why: error.message, what_to_do: "Nothing was started" };
   }
   if (last.line === "done") showOutcome("ok", last.text + (last.pause_ms == null ? "" : `; writes waited ${amount(last.pause_ms)}`));
   else if (last.line === "failed") showOutcome("critical", `${last.why}. ${last.what_to_do}`);
@@ -278,13 +281,13 @@ const switchoverPath = (region) => `move?switchover&to=${encodeURIComponent(regi
 Object.assign(ACTIONS, {
   async check(region) {
     const opened = openOperation(`Check a switchover to ${region}`, "The checks change nothing.",
-      overview.home_hub, `meridian move switchover --to ${region} --dry-run`);
+      overview.home_hub, `meridian move switchover --to ${region} --dry-run${overview.home_hub_option}`);
     if (await opened) run(`${switchoverPath(region)}&dry_run`);
   },
   async switchover(region) {
     const opened = openOperation(`Switch over from ${overview.home} to ${region}`,
       `Writes pause briefly in all regions, and none is lost. Region ${overview.home} becomes a standby.`,
-      overview.home_hub, `meridian move switchover --to ${region}`);
+      overview.home_hub, `meridian move switchover --to ${region}${overview.home_hub_option}`);
     if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offerAction(`Switch over to ${region}`, switchoverPath(region), region);
   },
   async account() {

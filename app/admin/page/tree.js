@@ -17,6 +17,7 @@ function forgetTree() {
 
 /** Opens the folders on the way to the current view, and loads those that are missing. */
 function updateTree() {
+  if ($("data").hidden) return;
   const { names, key } = view;
   if (tree?.names !== names) tree = { names, folders: new Map(), expanded: new Set() };
   $("browser").hidden = names === SERVICES;

@@ -16,4 +16,6 @@ pub mod verification;
 
 pub use finding::{Check, Finding, Level, ReportItem};
 pub use observation::{Absence, ListedMachine, MachineRole, Observation, ObservedNode};
-pub use status::{HostReport, Journal, MOVES_MAX, NodeStatus, Role, Rollout, describe_mirror};
+pub use status::{
+    HostReport, Journal, MOVES_MAX, NodeStatus, Role, Rollout, Supervisor, describe_mirror,
+};

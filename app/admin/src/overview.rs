@@ -1,13 +1,15 @@
 //! Judges an installation: whether it would survive the loss of a region, and what needs attention.
 //!
-//! `installation` combines the documents of an [`Observation`]. `verdict`, `outage`, `recovery`, `findings`, `causes` and `regions`
+//! `installation` combines the documents of an [`Observation`]. `verdict`, `loss`, `outage`, `recovery`, `findings`, `causes` and `regions`
 //! derive the `model` from that. There is no I/O here.
 
 mod archive;
 mod causes;
+mod commands;
 mod etcd;
 mod findings;
 mod installation;
+mod loss;
 mod model;
 mod outage;
 mod recovery;
@@ -45,6 +47,10 @@ pub fn assess(observation: &Observation) -> Overview {
                 .max(Level::Critical.when(!found.consequences.is_empty())),
         )
     });
+    let mut attention = ReportItem::merge(findings.iter().map(Finding::report), ATTENTION_MAX);
+    for item in &mut attention {
+        commands::complete(observation, item);
+    }
     let histories = observation
         .nodes
         .iter()
@@ -54,13 +60,15 @@ pub fn assess(observation: &Observation) -> Overview {
         node: observation.observer.clone(),
         home: installation.home.map(str::to_owned),
         home_hub: installation.home_hub.map(|hub| hub.name.clone()),
+        home_hub_option: (installation.home_hub)
+            .map_or_default(|hub| commands::dir_option(observation, &hub.name)),
         epoch: installation.epoch,
         revision: installation.revision,
         key_figures: verdict::key_figures(&installation, &verdict),
         backup: archive::key_figure(observation),
         verdict,
         regions,
-        attention: ReportItem::merge(findings.iter().map(Finding::report), ATTENTION_MAX),
+        attention,
         moves: regions::moves(observation),
         history: history::charts(histories.collect(), observation.now_unix),
     }
@@ -93,6 +101,7 @@ pub fn review(
     findings.push(crate::Check::Health.found(level, Problem::Verdict { title, detail }));
     let report = |finding: &Finding| {
         let mut item = finding.report();
+        commands::complete(observation, &mut item);
         let is_here =
             local.is_some_and(|(name, _)| finding.run_on.as_ref().is_none_or(|node| node == name));
         // The caller has just made these checks here.

@@ -7,8 +7,9 @@
 
 mod access;
 mod connections;
+pub(crate) mod help;
 pub mod local;
-pub(crate) mod page;
+mod page;
 mod routes;
 mod turns;
 
@@ -298,6 +299,7 @@ fn needs_operator(request: &Parts, is_local: bool) -> bool {
     let path = request.uri.path();
     let is_public = PUBLIC_ROUTES.contains(&path)
         || path.starts_with(page::FORMATS_PATH)
+        || path.starts_with(help::PATH)
         || page::FILES.iter().any(|(file, _)| *file == path);
     !(is_read && (is_local || is_public))
 }

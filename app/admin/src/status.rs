@@ -141,6 +141,23 @@ pub struct HostReport {
     pub memory_bytes: Option<u64>,
     /// The settings that must be equal at all sites.
     pub shared_settings: BTreeMap<String, String>,
+    /// The node's directory, if it is in an installation.
+    pub dir: Option<String>,
+    /// What has started the node, unless that was a command.
+    pub supervisor: Option<Supervisor>,
+}
+
+/// What starts a node.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Supervisor {
+    /// The service of the packages.
+    Systemd,
+    /// A kubelet.
+    Kubernetes,
+    /// One that only a newer release reports.
+    #[serde(other)]
+    Other,
 }
 
 impl HostReport {

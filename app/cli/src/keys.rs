@@ -8,7 +8,7 @@ use imara_diff::{Algorithm, BasicLineDiffPrinter, Diff, InternedInput, UnifiedDi
 use meridian_admin::client::{self, AdminClient};
 use meridian_advice::Advice;
 use meridian_history::protocol::{
-    Command, HistoryRequest, KeyChange, Line, Names, PATH, SHOWN_BYTES_MAX, Undo, Value,
+    Command, HistoryRequest, KeyChange, Line, Names, PATH, Period, SHOWN_BYTES_MAX, Undo, Value,
 };
 use meridian_runtime::escape;
 
@@ -147,10 +147,7 @@ impl Target {
     /// Returns the revision of the latest change to the keys of `request`.
     async fn last_revision(&self, request: &HistoryRequest) -> Result<String> {
         let request = HistoryRequest {
-            command: Command::History {
-                since: None,
-                until: None,
-            },
+            command: Command::History(Period::default()),
             values: false,
             limit: Some(1),
             ..request.clone()
@@ -159,7 +156,7 @@ impl Target {
         let mut each = |text: &str| {
             match parse_line(text)? {
                 Line::Change(change) => revision = change.write_name(),
-                Line::Failed { why } => bail!("{why}"),
+                Line::Failed { why, .. } => bail!("{why}"),
                 _ => {}
             }
             Ok(())
@@ -189,6 +186,8 @@ impl Target {
                 }
                 Line::Progress { .. }
                 | Line::Key { .. }
+                | Line::Earlier { .. }
+                | Line::Datacenter { .. }
                 | Line::Current { .. }
                 | Line::Entry { .. }
                 | Line::Title { .. }
@@ -199,7 +198,7 @@ impl Target {
                 | Line::Query { .. }
                 | Line::Instance(_)
                 | Line::Answer { .. } => {}
-                Line::Failed { why } => bail!("{why}"),
+                Line::Failed { why, .. } => bail!("{why}"),
                 Line::End { .. } | Line::Planned { .. } | Line::Done { .. } => last = Some(line),
             }
             Ok(())
@@ -225,7 +224,11 @@ pub(crate) async fn history(
     }: HistoryOptions,
 ) -> Result<Exit> {
     crate::dev::select_if_alone(&mut target.admin).await;
-    let request = target.request(Command::History { since, until })?;
+    let request = target.request(Command::History(Period {
+        since,
+        until,
+        count: None,
+    }))?;
     if target.send(&request).await?.1 == 0 {
         show_note("No changes found.");
     }
@@ -243,7 +246,7 @@ pub(crate) async fn undo(mut options: UndoOptions) -> Result<Exit> {
         revisions: options.revision.clone(),
         leased: options.include_leased,
         access: options.include_access,
-        confirm: None,
+        ..Undo::default()
     };
     let mut request = target.request(Command::Undo(undo.clone()))?;
     if options.revision.as_deref() == Some("last") {

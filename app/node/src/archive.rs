@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 use meridian_archive::{ArchiveError, Archiver, Owner, Source, Store};
 use meridian_conf::{Archive, Conf};
+use meridian_data::ReplicaPast;
 use meridian_engine::Engine;
 use meridian_home::cluster::Cluster;
 use meridian_installation::{Directory, Driver};
@@ -14,7 +15,6 @@ use meridian_runtime::TaskGroup;
 use crate::{
     NodeSpec, Upstream,
     config::{home_login, key_scope, node_name},
-    keys::ReplicaPast,
 };
 
 /// A hub must respond to `meridian config set` after two such checks.

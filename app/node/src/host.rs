@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Result;
 use indicatif::HumanBytes;
-use meridian_admin::{Check, Finding, HostReport, Level};
+use meridian_admin::{Check, Finding, HostReport, Level, Supervisor, client::DEFAULT_DIR};
 use meridian_conf::Conf;
 use meridian_installation::{Directory, Record, etcd::Kind};
 use meridian_problems::Problem;
@@ -59,6 +59,7 @@ pub(crate) async fn monitor(spec: Arc<NodeSpec>, store: impl Fn(HostReport)) {
         let check = move || (inspect(&spec), expiring_clients(&spec));
         if let Ok((mut report, clients)) = tokio::task::spawn_blocking(check).await {
             report.findings.extend(check_log());
+            report.supervisor = supervisor(report.dir.as_deref());
             store(report);
             for name in published.keys().chain(clients.keys()) {
                 publish_expiry(
@@ -69,6 +70,16 @@ pub(crate) async fn monitor(spec: Arc<NodeSpec>, store: impl Fn(HostReport)) {
             published = clients;
         }
         tokio::time::sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+fn supervisor(dir: Option<&str>) -> Option<Supervisor> {
+    let is_set = |name| std::env::var_os(name).is_some();
+    if is_set("KUBERNETES_SERVICE_HOST") {
+        Some(Supervisor::Kubernetes)
+    } else {
+        // A unit for another directory has a name of the operator's choice.
+        (is_set("NOTIFY_SOCKET") && dir == Some(DEFAULT_DIR)).then_some(Supervisor::Systemd)
     }
 }
 
@@ -85,6 +96,10 @@ pub fn inspect(spec: &NodeSpec) -> HostReport {
     let mut report = HostReport {
         time_ms: unix_ms(),
         memory_bytes: Some(memory_bytes(spec)).filter(|bytes| *bytes < u64::MAX / 2),
+        dir: spec.conf.node.installation.as_ref().and_then(|dir| {
+            let dir: PathBuf = std::path::absolute(dir).ok()?.components().collect();
+            dir.into_os_string().into_string().ok()
+        }),
         ..HostReport::default()
     };
     for (key, path, contents) in paths(spec) {

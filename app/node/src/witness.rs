@@ -153,7 +153,10 @@ impl State {
             keys: Arc::new(|_, _| {
                 let (output, lines) = mpsc::channel(1);
                 let why = "a witness has no keys. Use another machine".to_owned();
-                let _ = output.try_send(Line::Failed { why });
+                let _ = output.try_send(Line::Failed {
+                    why,
+                    needs_login: false,
+                });
                 lines
             }),
             runtime: Handle::current(),

@@ -5,7 +5,8 @@ use meridian_runtime::{escape, escape_lines, unescape};
 use crate::protocol::Content;
 
 impl Content {
-    pub(crate) fn of(value: &[u8]) -> Self {
+    /// Returns the text for a value.
+    pub fn of(value: &[u8]) -> Self {
         let is_visible = |part: &str| escape_lines(part.as_bytes()) == part;
         match str::from_utf8(value) {
             Ok(text) if text.split('\t').all(is_visible) => Self {
@@ -22,7 +23,8 @@ impl Content {
         }
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    /// Returns the value.
+    pub fn to_bytes(&self) -> Vec<u8> {
         if self.escaped {
             unescape(&self.text)
         } else {

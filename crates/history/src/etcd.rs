@@ -7,14 +7,16 @@ use meridian_home::{
     CallError, EtcdError, WatchError,
     cluster::{Cluster, Guard, WriteOp, is_compacted},
 };
-use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision, txn::TXN_OPS_MAX};
+use meridian_keyspace::{
+    Change, KeyRange, LeaseId, Record, Revision, SharedKeyspace, txn::TXN_OPS_MAX,
+};
 use meridian_macros::async_trait;
 use tokio::time::timeout;
 
 use crate::{
     budget::Budget,
     past::{Past, PastError, Reach, Stamp, Visitor},
-    space::{Edit, Error, Item, Ownership, Selection, Space, Written, runs},
+    space::{Edit, Error, Item, LockState, Ownership, Selection, Space, Written, runs},
     versions::{Former, Versions},
 };
 
@@ -27,7 +29,8 @@ const CALLS_IN_FLIGHT: usize = 8;
 /// The longest wait for the next events. etcd can need seconds to read a long history.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) const CHANGED_MEANWHILE: &str = "changed meanwhile";
+/// Why an edit is skipped whose key is no longer at the expected version.
+pub const CHANGED_MEANWHILE: &str = "changed meanwhile";
 
 /// The revisions that the home has not compacted.
 pub struct EtcdPast {
@@ -166,13 +169,13 @@ impl Space for EtcdKeys {
     }
 
     /// etcd's locks and elections create the key `NAME/LEASE`. The oldest one wins.
-    fn ownership(&self, name: &[u8], item: &Item) -> Option<Ownership> {
+    fn ownership(&self, name: &[u8], item: &Item, _: &SharedKeyspace) -> Option<Ownership> {
         let lease = Some(item.lease).filter(|lease| !lease.is_none())?;
         let lock = name.strip_suffix(format!("/{lease}").as_bytes());
         Some(Ownership {
             owner: item.label.clone(),
             lease,
-            lock: lock.map(|lock| ([lock, b"/"].concat(), item.created.get())),
+            lock: lock.map(|lock| ([lock, b"/"].concat(), LockState::Queued(item.created.get()))),
             since: item.created,
         })
     }

@@ -1,20 +1,20 @@
 //! One request's view of the past. Each revision comes from the first source that has it.
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use meridian_advice::Advice;
 use meridian_home::cluster::Cluster;
 use meridian_keyspace::{Change, KeyRange, Record, Revision, SharedKeyspace};
 use meridian_runtime::{escape, escape_lines, unix_time};
-use tokio::{sync::mpsc, task::yield_now, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     budget::{Budget, ITEM_BYTES, Room},
     past::{NOW, Past, PastError, Reach, Stamp, Stamps, Visitor},
     permissions::{Operation, Permissions},
     point::{CLOCK_TOLERANCE_MS, Point, format_time},
-    protocol::{Content, KeyChange, Line, SHOWN_BYTES_MAX, Value},
-    space::{Edit, Error, Item, Selection, Space, Tree, TreeEntry},
+    protocol::{Content, Interface, KeyChange, Line, SHOWN_BYTES_MAX, Value},
+    space::{Edit, Error, Item, Selection, Space},
 };
 
 /// The most keys of one revision that are in memory at once.
@@ -26,10 +26,8 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(15);
 /// A client that reads nothing for this long loses its turn.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The entries that are taken from a [`Tree`] at once.
-const TREE_BATCH: usize = 256;
-
-pub(crate) type Items = BTreeMap<Vec<u8>, Item>;
+/// Items by their names.
+pub type Items = BTreeMap<Vec<u8>, Item>;
 
 /// Everything that a request needs.
 pub struct Job<'a> {
@@ -51,6 +49,8 @@ pub struct Job<'a> {
     pub cluster: Cluster,
     /// The home's revision when the request arrived.
     pub now: Revision,
+    /// Where the messages are shown.
+    pub interface: Interface,
     /// Whether to send values.
     pub shows_values: bool,
     /// Whether to send them in the form that can be written again.
@@ -157,7 +157,7 @@ impl Job<'_> {
     }
 
     /// Returns why an edit must not be made. Every command passes its edits through this.
-    pub(crate) fn refusal(&self, edit: &Edit) -> Option<&'static str> {
+    pub fn refusal(&self, edit: &Edit) -> Option<&'static str> {
         if !self.allows(Operation::Write, &edit.name) {
             return Some("this login has no permission to write it");
         }
@@ -259,9 +259,13 @@ impl Job<'_> {
 
     /// Like [`Job::resolve`], for a point that must be known.
     pub(crate) async fn revision_of(&self, text: &str) -> Result<Revision, Error> {
+        let list = match self.interface {
+            Interface::Command => format!("`{}`", Advice::History),
+            Interface::Page => "the history".to_owned(),
+        };
         self.resolve(text).await?.1.ok_or_else(|| {
             Error::Other(format!(
-                "the revision at {text:?} is unknown, because the nodes have no times from that far back. Give a revision; `{}` lists them", Advice::History
+                "the revision at {text:?} is unknown, because the nodes have no times from that far back. Give a revision; {list} lists them"
             ))
         })
     }
@@ -372,7 +376,7 @@ impl Job<'_> {
     }
 
     /// Returns the selected items that `ranges` held at `revision`, and takes their memory from `room`.
-    pub(crate) async fn items(
+    pub async fn items(
         &self,
         ranges: &[KeyRange],
         revision: Revision,
@@ -383,86 +387,17 @@ impl Job<'_> {
         let source = source.ok_or_else(|| coverage.missing(revision))?;
         let records = self.records(source, ranges, revision, room).await?;
         let mut items = Items::new();
-        self.space.items(revision, records, &mut |name, item| {
-            if items.len() <= ITEMS_MAX && self.selects(&name) {
-                items.insert(name, item);
-            }
-        });
+        self.space
+            .items(&self.selection, revision, records, &mut |name, item| {
+                if items.len() <= ITEMS_MAX && self.selects(&name) {
+                    items.insert(name, item);
+                }
+            });
         if items.len() > ITEMS_MAX {
             Err(PastError::TooLarge.into())
         } else {
             Ok(items)
         }
-    }
-
-    /// Visits the selected items that the replica has now. They come in runs that are ordered by name, and a `Break` skips
-    /// the rest of a run.
-    pub(crate) async fn scan(
-        &self,
-        visit: &mut (dyn FnMut(Vec<u8>, Item) -> ControlFlow<()> + Send),
-    ) -> Result<(), Error> {
-        let mut visit_selected = |name: Vec<u8>, item: Item| {
-            if self.selects(&name) {
-                visit(name, item)
-            } else {
-                ControlFlow::Continue(())
-            }
-        };
-        if let Some(tree) = self.space.tree() {
-            let _ = self.scan_tree(tree, &mut visit_selected).await;
-            return Ok(());
-        }
-        // The error ends the read.
-        let mut visit_record = |record: Record| match self
-            .space
-            .item(&record)
-            .map(|(name, item)| visit_selected(name, item))
-        {
-            Some(ControlFlow::Break(())) => Err(PastError::TooLarge),
-            Some(ControlFlow::Continue(())) | None => Ok(()),
-        };
-        for range in self.space.shown_ranges(&self.selection) {
-            match self.sources[0]
-                .keys_at(&range, self.now, &mut visit_record)
-                .await
-            {
-                Err(PastError::TooLarge) => {}
-                result => result?,
-            }
-        }
-        Ok(())
-    }
-
-    async fn scan_tree(
-        &self,
-        tree: &dyn Tree,
-        visit: &mut (dyn FnMut(Vec<u8>, Item) -> ControlFlow<()> + Send),
-    ) -> ControlFlow<()> {
-        let name = &self.selection.name;
-        let top = name.strip_suffix(b"/").unwrap_or(name);
-        let own = if top.is_empty() { b"/" } else { top };
-        if let Some(item) = tree.get(own) {
-            visit(own.to_vec(), item)?;
-        }
-        // The open folders, each with the last name that was taken from it, and the entries that are left of those.
-        let open = |folder| (folder, Vec::new(), Vec::new().into_iter());
-        let mut folders =
-            Vec::from_iter(self.selection.is_prefix.then(|| open([top, b"/"].concat())));
-        while let Some((folder, after, left)) = folders.last_mut() {
-            match left.next() {
-                Some((name, TreeEntry::Item(item))) => visit(name, item)?,
-                Some((name, TreeEntry::Folder)) => folders.push(open(name)),
-                None => {
-                    let entries = tree.entries(folder, after, TREE_BATCH);
-                    match entries.last() {
-                        Some((last, _)) => (*after, *left) = (last.clone(), entries.into_iter()),
-                        None => _ = folders.pop(),
-                    }
-                    yield_now().await;
-                }
-            }
-        }
-        ControlFlow::Continue(())
     }
 
     /// Visits the selected edits in one range, oldest first.
@@ -487,7 +422,7 @@ impl Job<'_> {
                         .then_some(range)
                         .map_or(&[][..], std::slice::from_ref);
                     let records = self.records(*source, ranges, part.first, &mut room).await?;
-                    other.insert(self.space.decoder(part.first, records))
+                    other.insert(self.space.decoder(&self.selection, part.first, records))
                 }
             };
             let mut each = |(change, stamp): (Change, Stamp)| {
@@ -518,7 +453,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    pub(crate) fn value(&self, item: &Item) -> Value {
+    /// Returns as much of a value as the request has asked for.
+    pub fn value(&self, item: &Item) -> Value {
         let shown = &item.value[..item.value.len().min(SHOWN_BYTES_MAX)];
         let has_content = self.shows_values && self.is_exact && shown.len() == item.value.len();
         Value {

@@ -1,4 +1,4 @@
-//! Browsing and editing keys, their history, and undo (decision 0031).
+//! The history of keys, and undo (decision 0031).
 //!
 //! A [`Job`] answers one [`protocol::HistoryRequest`] of an operator or a developer. It reads past revisions from a list of [`Past`]
 //! sources, and shows them under the names of a [`Space`]: etcd's keys, or those of another protocol.
@@ -8,17 +8,13 @@
 mod budget;
 mod choice;
 mod content;
-mod edit;
 mod etcd;
-mod folders;
 mod job;
 mod look;
-mod owners;
 mod past;
 mod permissions;
 mod point;
 pub mod protocol;
-mod search;
 mod shared;
 mod space;
 mod timelines;
@@ -26,36 +22,19 @@ mod undo;
 mod versions;
 
 pub use budget::{Budget, ITEM_BYTES, OverBudget, Room};
-pub use etcd::{Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded, write_with_versions};
-pub use job::Job;
+pub use etcd::{
+    CHANGED_MEANWHILE, Claim, EtcdKeys, EtcdPast, Prefixed, RESERVED, write_guarded,
+    write_with_versions,
+};
+pub use job::{Items, Job};
+pub use look::history;
 pub use meridian_runtime::audit::Author;
 pub use past::{NOW, Past, PastError, Reach, Stamp, Stamps, Visitor};
 pub use permissions::{Operation, Permissions};
-pub use point::Point;
-pub use shared::Manifest;
+pub use point::{Point, format_revisions, format_time};
+pub use shared::{Manifest, recent_stamps};
 pub use space::{
-    Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree, TreeEntry, Written,
+    Decoder, Edit, Error, Item, LockState, Ownership, Selection, Space, Tree, TreeEntry, Written,
 };
+pub use undo::undo;
 pub use versions::{Former, Versions};
-
-/// Answers a request. Returns its last line, which the caller sends.
-pub async fn run(job: &Job<'_>, command: &protocol::Command) -> Result<protocol::Line, Error> {
-    match command {
-        protocol::Command::List { after } => folders::list(job, after).await,
-        protocol::Command::Search { text } => search::run(job, text).await,
-        protocol::Command::Export => search::export(job).await,
-        protocol::Command::History { since, until } => {
-            look::history(job, since.as_deref(), until.as_deref()).await
-        }
-        protocol::Command::Undo(request) => undo::run(job, request).await,
-        protocol::Command::Get => edit::get(job).await,
-        protocol::Command::Write(request) => edit::write(job, request).await,
-        protocol::Command::Owners => owners::list(job).await,
-        protocol::Command::Titles | protocol::Command::Listeners => Err(Error::Other(
-            "names: these have neither titles nor listeners".to_owned(),
-        )),
-        protocol::Command::Catalog(_) | protocol::Command::Instance(_) => Err(Error::Other(
-            "names: only services have a catalog".to_owned(),
-        )),
-    }
-}

@@ -9,7 +9,7 @@ use crate::{
     job::{Job, reached},
     past::{Past, PastError, Reach, Stamp},
     point::Point,
-    protocol::Line,
+    protocol::{Interface, Line, Period},
     shared,
     space::{Edit, Error},
     timelines::Timelines,
@@ -34,6 +34,28 @@ struct NewestChanges<'a> {
     bytes_max: usize,
     limit: usize,
     added: usize,
+    /// The newest revision that has changes which are left out, and their number. They are its first ones.
+    cut: (Revision, usize),
+}
+
+/// Where a period ends within its last revision.
+#[derive(Clone, Copy)]
+struct End {
+    revision: Revision,
+    /// How many more changes of that revision belong to the period.
+    count: usize,
+}
+
+impl End {
+    /// Whether the next change of `revision` belongs to the period.
+    fn includes_next(&mut self, revision: Revision) -> bool {
+        if revision != self.revision {
+            return true;
+        }
+        let is_included = self.count > 0;
+        self.count = self.count.saturating_sub(1);
+        is_included
+    }
 }
 
 impl<'a> NewestChanges<'a> {
@@ -44,18 +66,29 @@ impl<'a> NewestChanges<'a> {
             bytes_max: job.budget.total() / BUDGET_FRACTION,
             limit: job.limit,
             added: 0,
+            cut: (Revision::ZERO, 0),
         }
     }
 
     fn add(&mut self, revision: Revision, stamp: Stamp, edit: Edit) -> Result<(), PastError> {
-        self.room.take(edit.bytes())?;
         self.added += 1;
+        // A small change may still fit, but would hide the gap before the newer ones.
+        if revision < self.cut.0 {
+            return Ok(());
+        }
+        self.room.take(edit.bytes())?;
         self.changes.insert((revision, self.added), (stamp, edit));
         while (self.changes.len() > self.limit
             || self.changes.len() > 1 && self.room.taken() > self.bytes_max)
-            && let Some((_, (_, oldest))) = self.changes.pop_first()
+            && let Some(((revision, _), (_, oldest))) = self.changes.pop_first()
         {
             self.room.release(oldest.bytes());
+            let earlier = if self.cut.0 == revision {
+                self.cut.1
+            } else {
+                0
+            };
+            self.cut = (revision, earlier + 1);
         }
         Ok(())
     }
@@ -65,7 +98,12 @@ impl<'a> NewestChanges<'a> {
     }
 
     /// Reads `parts` backwards, in growing intervals, until it has enough. Returns whether it has read them all.
-    async fn read(&mut self, job: &Job<'a>, parts: &[(&dyn Past, Reach)]) -> Result<bool, Error> {
+    async fn read(
+        &mut self,
+        job: &Job<'a>,
+        parts: &[(&dyn Past, Reach)],
+        end: End,
+    ) -> Result<bool, Error> {
         let mut unread = parts.to_vec();
         let mut length = INTERVAL_REVISIONS_MIN;
         let mut growth = INTERVAL_GROWTH;
@@ -81,12 +119,14 @@ impl<'a> NewestChanges<'a> {
             }
             let revisions = part.last.get() - part.first.get();
             let may_divide = is_divisible && revisions > INTERVAL_REVISIONS_MIN;
-            let Some(mut found) = Self::of_interval(job, (source, part), may_divide).await? else {
+            let Some(mut found) = Self::of_interval(job, (source, part), end, may_divide).await?
+            else {
                 unread.push((source, whole));
                 (length, growth) = ((revisions / 4).max(INTERVAL_REVISIONS_MIN), 1);
                 continue;
             };
             self.added += found.omitted();
+            self.cut = found.cut;
             for ((revision, _), (stamp, edit)) in std::mem::take(&mut found.changes) {
                 found.room.release(edit.bytes());
                 self.add(revision, stamp, edit)?;
@@ -109,6 +149,7 @@ impl<'a> NewestChanges<'a> {
     async fn of_interval(
         job: &Job<'a>,
         part: (&dyn Past, Reach),
+        mut end: End,
         may_divide: bool,
     ) -> Result<Option<Self>, Error> {
         let mut found = Self::new(job);
@@ -122,7 +163,10 @@ impl<'a> NewestChanges<'a> {
                 if is_too_long {
                     return Err(PastError::TooLarge);
                 }
-                found.add(revision, stamp, edit)
+                if end.includes_next(revision) {
+                    found.add(revision, stamp, edit)?;
+                }
+                Ok(())
             };
             let result = job.walk(&range, &[part], &mut keep).await;
             if is_too_long {
@@ -135,16 +179,16 @@ impl<'a> NewestChanges<'a> {
 }
 
 /// Sends the newest changes between two points, oldest first.
-pub(crate) async fn history(
-    job: &Job<'_>,
-    since: Option<&str>,
-    until: Option<&str>,
-) -> Result<Line, Error> {
-    let until = match until {
+pub async fn history(job: &Job<'_>, period: &Period) -> Result<Line, Error> {
+    let until = match &period.until {
         Some(text) => job.revision_of(text).await?.min(job.now),
         None => job.now,
     };
-    let since = match since {
+    let mut end = End {
+        revision: until,
+        count: period.count.unwrap_or(usize::MAX),
+    };
+    let since = match &period.since {
         Some(text) => Some(job.resolve(text).await?),
         None => None,
     };
@@ -158,7 +202,7 @@ pub(crate) async fn history(
     let parts = coverage.parts(after, until);
 
     let mut newest = NewestChanges::new(job);
-    let has_read_all = newest.read(job, &parts).await?;
+    let has_read_all = newest.read(job, &parts, end).await?;
     let mut shows_versions = false;
     if has_read_all
         && reached(&parts, after) < until
@@ -167,7 +211,11 @@ pub(crate) async fn history(
         for change in timelines.changes() {
             let revision = change.revision;
             let is_read = |(_, part): &(_, Reach)| part.first < revision && revision <= part.last;
-            if after < revision && revision <= until && !parts.iter().any(is_read) {
+            if after < revision
+                && revision <= until
+                && !parts.iter().any(is_read)
+                && end.includes_next(revision)
+            {
                 newest.add(revision, change.stamp, change.edit)?;
                 shows_versions = true;
             }
@@ -214,10 +262,18 @@ pub(crate) async fn history(
     let omitted = newest.omitted();
     if omitted > 0 {
         let bound = if has_read_all { "" } else { "At least " };
-        job.note(format!(
-            "{bound}{omitted} earlier changes are not shown. Use --until or --limit to see them."
-        ))
-        .await?;
+        let line = match job.interface {
+            Interface::Command => Line::Note {
+                text: format!(
+                    "{bound}{omitted} earlier changes are not shown. Use --until or --limit to see them."
+                ),
+            },
+            Interface::Page => Line::Earlier {
+                until: newest.cut.0.to_string(),
+                count: newest.cut.1,
+            },
+        };
+        job.send(line).await?;
     }
     let mut stamps = Vec::new();
     for ((revision, _), (stamp, _)) in &mut newest.changes {

@@ -78,7 +78,8 @@ fn parse_time(text: &str) -> Option<Duration> {
     }
 }
 
-pub(crate) fn format_time(time_ms: u64) -> String {
+/// Formats milliseconds since 1970 as in RFC 3339.
+pub fn format_time(time_ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MS_MAX)))
         .to_string()
 }
@@ -119,7 +120,8 @@ pub(crate) fn parse_revisions(text: &str) -> Result<Vec<Chosen>, String> {
     all.ok_or_else(|| format!("{text:?} is not a revision above 1, or a list such as 7,8.2,10-12"))
 }
 
-pub(crate) fn format_revisions(mut revisions: Vec<Revision>) -> String {
+/// Formats a list such as `7,10-12`.
+pub fn format_revisions(mut revisions: Vec<Revision>) -> String {
     revisions.sort();
     let runs = revisions
         .chunk_by(|a, b| a.next() == *b)

@@ -22,6 +22,9 @@ pub const SHOWN_BYTES_MAX: usize = 256 << 10;
 pub struct HistoryRequest {
     /// What to do.
     pub command: Command,
+    /// Where the response is shown.
+    #[serde(skip_serializing_if = "Interface::is_command")]
+    pub interface: Interface,
     /// What `key` names.
     pub names: Names,
     /// The datacenter of the names, if they have one and it is not the node's region.
@@ -44,6 +47,40 @@ pub struct HistoryRequest {
     /// A developer's secret for the protocol of the names, unless that is etcd. It has no effect for an operator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+}
+
+/// What has sent a request. A message names only the options that its reader has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Interface {
+    /// `meridian history` or `meridian undo`.
+    #[default]
+    Command,
+    /// The data page.
+    Page,
+}
+
+impl Interface {
+    /// Whether it is [`Self::Command`].
+    pub fn is_command(&self) -> bool {
+        *self == Self::Command
+    }
+
+    /// Names the option for [`Undo::leased`].
+    pub(crate) fn leased_option(self) -> &'static str {
+        match self {
+            Self::Command => "--include-leased",
+            Self::Page => "\"Include leases and locks\"",
+        }
+    }
+
+    /// Names the option for [`Undo::access`].
+    pub(crate) fn access_option(self) -> &'static str {
+        match self {
+            Self::Command => "--include-access",
+            Self::Page => "\"Include access rules\"",
+        }
+    }
 }
 
 /// The kinds of names.
@@ -81,6 +118,8 @@ pub struct Presentation {
     pub has_titles: bool,
     /// Whether [`Command::Listeners`] can have a result.
     pub has_listeners: bool,
+    /// The syntaxes that a value can have as its [`Write::attribute`].
+    pub types: &'static [&'static str],
     /// The files in which its own tools export and import values.
     pub file_format: Option<FileFormat>,
 }
@@ -109,16 +148,28 @@ pub enum Command {
     Search {
         /// The text, in any case.
         text: String,
+        /// The last name of the previous page.
+        #[serde(default)]
+        after: String,
     },
     /// Lists the keys at any depth under the prefix, with all that a file and a later write need.
-    Export,
-    /// Lists changes.
-    History {
-        /// The first point.
-        since: Option<String>,
-        /// The last point.
-        until: Option<String>,
+    Export {
+        /// The last name of the previous page.
+        #[serde(default)]
+        after: String,
+        /// Only the keys whose names contain this text, in any case.
+        #[serde(default)]
+        text: String,
+        /// Whether the text may also be in a value.
+        #[serde(default)]
+        in_values: bool,
     },
+    /// Like [`Command::Export`], for those of these keys under the prefix that exist.
+    Read(Vec<String>),
+    /// Makes a write for each of these keys under the prefix. One that is refused is skipped.
+    Import(Vec<(String, Write)>),
+    /// Lists changes.
+    History(Period),
     /// Plans or makes an undo.
     Undo(Undo),
     /// Reads one key, in order to show or change it.
@@ -135,6 +186,19 @@ pub enum Command {
     Catalog(CatalogView),
     /// Changes an instance in the node's region. `names` must be [`Names::Services`], and `key` is the name of its service.
     Instance(InstanceChange),
+}
+
+/// The changes to list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Period {
+    /// The first point.
+    pub since: Option<String>,
+    /// The last point.
+    pub until: Option<String>,
+    /// How many changes of the last revision belong to the period, unless all do. See [`Line::Earlier`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<usize>,
 }
 
 /// Values that replace those with which an instance has registered itself. An absent value stays as it is.
@@ -242,6 +306,9 @@ pub struct Undo {
     pub access: bool,
     /// The plan to carry out. Without it, nothing is written.
     pub confirm: Option<Plan>,
+    /// A plan to show again, and how many of its changes and of its skipped keys to leave out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume: Option<(Plan, usize)>,
 }
 
 /// Identifies the changes that an undo would make.
@@ -301,6 +368,19 @@ impl KeyChange {
     }
 }
 
+/// The holder of a lock.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its key.
+    pub key: String,
+    /// Its lease or session.
+    pub owner: String,
+    /// Who has created the key.
+    pub author: Option<Author>,
+    /// When that was.
+    pub time: Option<String>,
+}
+
 /// One line of a response. The last one is `End`, `Planned`, `Done` or `Failed`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "lowercase")]
@@ -316,6 +396,15 @@ pub enum Line {
         value: Option<Value>,
     },
     Change(Box<KeyChange>),
+    /// The [`Period::until`] and [`Period::count`] for the changes that a page of the history leaves out.
+    Earlier {
+        until: String,
+        count: usize,
+    },
+    /// The datacenter whose keys the data page shows.
+    Datacenter {
+        name: String,
+    },
     /// The key that was asked for, if it exists. It has `content` if values were requested and it is small enough.
     Current {
         version: String,
@@ -323,6 +412,7 @@ pub enum Line {
         content: Option<Content>,
         /// Why it cannot get a new value here.
         read_only: Option<String>,
+        is_deletable: bool,
     },
     /// An exported key. It has `content` if values were requested and it is small enough. `attribute` is what a
     /// [`FileFormat`] stores beside a value.
@@ -351,14 +441,12 @@ pub enum Line {
         keys: Vec<String>,
         count: usize,
     },
-    /// A lock or an election. `key` is the holder's, which `author` has created at `time`.
+    /// A lock, a semaphore or an election, with the first of its `count` holders. `waiting` can be unknown.
     Lock {
         name: String,
-        key: String,
-        owner: String,
-        author: Option<Author>,
-        time: Option<String>,
-        waiting: usize,
+        holders: Vec<Holder>,
+        count: usize,
+        waiting: Option<usize>,
     },
     /// A service with its health in each region that has it.
     Service {
@@ -408,7 +496,10 @@ pub enum Line {
         skipped: usize,
         revisions: Option<String>,
     },
+    /// `needs_login` says that another login may succeed.
     Failed {
         why: String,
+        #[serde(default)]
+        needs_login: bool,
     },
 }

@@ -114,6 +114,26 @@ pub(crate) async fn read(
     Ok(())
 }
 
+/// Returns the time and the author of each change of a name, as far as the replica has them. A revision can be zero.
+pub async fn recent_stamps(
+    job: &Job<'_>,
+    changes: &[(Revision, &[u8])],
+) -> Result<Vec<Stamp>, Error> {
+    let revisions: Vec<_> = changes.iter().map(|(revision, _)| *revision).collect();
+    let mut stamps = job.stamps[0].stamps(&revisions).await;
+    stamps.resize_with(changes.len(), Stamp::default);
+    let mut known = Vec::new();
+    for ((revision, name), stamp) in changes.iter().zip(&mut stamps) {
+        if *revision == Revision::ZERO {
+            *stamp = Stamp::default();
+        } else {
+            known.push((*revision, *name, stamp));
+        }
+    }
+    attribute(job, &job.coverage(job.now, job.now).await, known).await?;
+    Ok(stamps)
+}
+
 /// Gives the stamp of each changed name the number and the author of its own write, if its revision has several.
 pub(crate) async fn attribute(
     job: &Job<'_>,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_home::{CallError, cluster::Cluster};
-use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision};
+use meridian_keyspace::{Change, KeyRange, LeaseId, Record, Revision, SharedKeyspace};
 use meridian_macros::async_trait;
 use meridian_runtime::audit::Author;
 
@@ -20,6 +20,9 @@ pub enum Error {
     /// The operator may not do this.
     #[error("{0}")]
     Denied(String),
+    /// The request lacks a login, or its login is not accepted.
+    #[error("{0}")]
+    Login(String),
     /// Anything else. The text says what to do.
     #[error("{0}")]
     Other(String),
@@ -93,6 +96,11 @@ impl Item {
     }
 }
 
+/// What an undo compares and restores.
+pub(crate) fn content(item: Option<&Item>) -> Option<(&[u8], &[u8])> {
+    item.map(|item| (&*item.value, &*item.attributes))
+}
+
 /// The lease or session to which an item belongs.
 #[derive(Debug)]
 pub struct Ownership {
@@ -100,10 +108,23 @@ pub struct Ownership {
     pub owner: String,
     /// The lease that ends it, if there is one.
     pub lease: LeaseId,
-    /// The name of the lock that the item holds or waits for, and its position. The lowest holds the lock.
-    pub lock: Option<(Vec<u8>, i64)>,
+    /// The name of the lock that the item holds or waits for.
+    pub lock: Option<(Vec<u8>, LockState)>,
     /// The revision in which it has asked for that lock, or zero if that is unknown.
     pub since: Revision,
+}
+
+/// Whether an item holds a lock or a semaphore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockState {
+    /// It has this position in a queue. The lowest holds the lock.
+    Queued(i64),
+    /// It holds a lock whose waiters store nothing, so their number is unknown.
+    Exclusive,
+    /// It is one of the holders of a semaphore.
+    Holding,
+    /// It waits for a semaphore.
+    Waiting,
 }
 
 /// A change of one name. `None` means that it does not exist.
@@ -116,6 +137,11 @@ pub struct Edit {
 }
 
 impl Edit {
+    /// Whether it changes the value, the attributes, or whether the name exists.
+    pub fn changes_content(&self) -> bool {
+        content(self.before.as_ref()) != content(self.after.as_ref())
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         let items = self.before.iter().chain(&self.after);
         ITEM_BYTES + self.name.len() + items.map(|item| item.value.len()).sum::<usize>()
@@ -188,9 +214,10 @@ pub trait Space: Send + Sync {
         false
     }
 
-    /// Visits the items in the records of a revision.
+    /// Visits the items in the records of a revision. It may leave out those that are not selected.
     fn items(
         &self,
+        _selection: &Selection,
         _revision: Revision,
         records: Vec<Record>,
         visit: &mut dyn FnMut(Vec<u8>, Item),
@@ -199,8 +226,14 @@ pub trait Space: Send + Sync {
         items.for_each(|(name, item)| visit(name, item));
     }
 
-    /// Returns a decoder for the changes after a revision. It gets that revision's records if it needs all keys.
-    fn decoder(&self, _revision: Revision, _records: Vec<Record>) -> Decoder<'_> {
+    /// Returns a decoder for the changes after a revision. It gets that revision's records if it needs all keys, and may leave
+    /// out the edits that are not selected.
+    fn decoder(
+        &self,
+        _selection: &Selection,
+        _revision: Revision,
+        _records: Vec<Record>,
+    ) -> Decoder<'_> {
         Box::new(move |change| {
             let edits = change.events.iter().filter_map(|event| {
                 let (name, item) = self.item(&event.record)?;
@@ -227,8 +260,13 @@ pub trait Space: Send + Sync {
         None
     }
 
-    /// Returns the owner of an item that has one.
-    fn ownership(&self, _name: &[u8], _item: &Item) -> Option<Ownership> {
+    /// Returns the owner of an item that has one. Other keys of the `replica` can decide whether it holds a lock.
+    fn ownership(
+        &self,
+        _name: &[u8],
+        _item: &Item,
+        _replica: &SharedKeyspace,
+    ) -> Option<Ownership> {
         None
     }
 

@@ -19,7 +19,7 @@ use crate::{
     past::{PastError, Stamp},
     point::{format_revisions, format_time},
     protocol::{Line, Plan, Undo},
-    space::{Edit, Error, Item, Selection, runs},
+    space::{Edit, Error, Item, Selection, content, runs},
     timelines::{KeptChange, State, Timelines},
 };
 
@@ -41,10 +41,13 @@ type Difference = (Vec<(Edit, Option<&'static str>)>, Vec<KeyRange>, Revision);
 
 type Names = BTreeSet<Vec<u8>>;
 
-pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
-    let confirmed = request.confirm.as_ref();
-    let at = confirmed.map_or(job.now, |plan| Revision::new(plan.at));
-    let to = match (confirmed, &request.to) {
+/// Sends a plan, or carries out the one that the request confirms.
+pub async fn undo(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
+    let (resumed, offset) = request.resume.clone().unzip();
+    let offset = offset.unwrap_or(0);
+    let known = request.confirm.as_ref().or(resumed.as_ref());
+    let at = known.map_or(job.now, |plan| Revision::new(plan.at));
+    let to = match (known, &request.to) {
         (Some(plan), _) => plan.to.map(Revision::new),
         (None, Some(text)) => Some(job.revision_of(text).await?),
         (None, None) => None,
@@ -69,12 +72,17 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     let mut skipped = Vec::new();
     let mut hasher = DefaultHasher::new();
     let mut kept_rules = 0;
+    let access_option = job.interface.access_option();
+    let owned = format!(
+        "has a lease or a lock; see {}",
+        job.interface.leased_option()
+    );
+    let only_rules = format!("only its access rules differ; see {access_option}");
     for (mut edit, reason) in difference {
         // Earlier rules may let in whom the operator has locked out since.
         let keeps_rules = !request.access && job.space.keep_access(&mut edit)
             || with_last_rules.contains(&edit.name);
-        let is_only_rules =
-            keeps_rules && content(edit.before.as_ref()) == content(edit.after.as_ref());
+        let is_only_rules = keeps_rules && !edit.changes_content();
         let is_owned = !request.leased
             && edit
                 .before
@@ -83,8 +91,8 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
                 .any(|item| item.is_owned);
         match reason
             .or(job.refusal(&edit))
-            .or(is_owned.then_some("has a lease or a lock; see --include-leased"))
-            .or(is_only_rules.then_some("only its access rules differ; see --include-access"))
+            .or(is_owned.then_some(&owned))
+            .or(is_only_rules.then_some(&only_rules))
         {
             Some(reason) => skipped.push((edit.name, reason.to_owned())),
             None => {
@@ -104,21 +112,17 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         to: to.map(Revision::get),
         digest: format!("{:016x}", hasher.finish()),
     };
-    match confirmed {
-        Some(confirmed) if *confirmed == plan => {
-            return apply(job, edits, &ranges, &mut room).await;
-        }
-        Some(_) => {
-            return Err(Error::Other(
-                "the plan is no longer valid, so nothing was changed. Start again".to_owned(),
-            ));
-        }
-        None => {}
+    if known.is_some_and(|known| *known != plan) {
+        return Err(Error::Other(
+            "the plan is no longer valid, so nothing was changed. Start again".to_owned(),
+        ));
+    } else if request.confirm.is_some() {
+        return apply(job, edits, &ranges, &mut room).await;
     }
-    for edit in edits.iter().take(job.limit) {
+    for edit in edits.iter().skip(offset).take(job.limit) {
         job.send(job.change(None, &Stamp::default(), edit)).await?;
     }
-    if edits.len() > job.limit {
+    if edits.len() > job.limit && job.interface.is_command() {
         job.note(format!(
             "{} more changes are not shown. Use --limit to see them.",
             edits.len() - job.limit
@@ -127,11 +131,11 @@ pub(crate) async fn run(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
     }
     if kept_rules > 0 {
         job.note(format!(
-            "{kept_rules} of these keep their present access rules, or get stricter ones. Use --include-access to put the earlier rules back."
+            "{kept_rules} of these keep their present access rules, or get stricter ones. Use {access_option} to put the earlier rules back."
         ))
         .await?;
     }
-    send_skipped(job, &skipped).await?;
+    send_skipped(job, skipped.get(offset..).unwrap_or_default()).await?;
     let mut stamp = Stamp::default();
     if let Some(to) = to
         && job.do_clocks_agree().await
@@ -187,7 +191,8 @@ async fn keep_last_rules(
     if reached < until && needs_all_rules {
         return Err(Error::Other(format!(
             "the history has a gap after revision {reached}, so the last ACLs of deleted or replaced nodes are unknown. Add \
-             --include-access, which gives access back to all who had it at that revision"
+             {}, which gives access back to all who had it at that revision",
+            job.interface.access_option()
         )));
     }
     for range in ranges {
@@ -223,7 +228,7 @@ async fn return_to(
         before: None,
         after: Some(item),
     }));
-    edits.retain(|edit| content(edit.before.as_ref()) != content(edit.after.as_ref()));
+    edits.retain(Edit::changes_content);
     edits.sort_by(|a, b| a.name.cmp(&b.name));
     let edits = edits.into_iter().map(|edit| (edit, None));
     Ok((edits.chain(not_kept(unknown)).collect(), ranges, to))
@@ -406,8 +411,16 @@ async fn apply(
     let present: Items = job.items(ranges, job.now, room).await?;
     let is_unchanged =
         |edit: &Edit| version(present.get(&edit.name)) == version(edit.before.as_ref());
-    let (edits, changed): (Vec<_>, Vec<_>) = edits.into_iter().partition(is_unchanged);
+    let (edits, mut changed): (Vec<_>, Vec<_>) = edits.into_iter().partition(is_unchanged);
+    // A request that is sent again after a lost response finds its own writes.
+    let is_done =
+        |edit: &mut Edit| content(present.get(&edit.name)) == content(edit.after.as_ref());
+    let done = changed.extract_if(.., is_done).count();
     drop(present);
+    if done > 0 {
+        job.note(format!("{done} keys have the planned value already."))
+            .await?;
+    }
     let mut skipped: Vec<_> = changed
         .into_iter()
         .map(|edit| (edit.name, CHANGED_MEANWHILE.to_owned()))
@@ -496,9 +509,4 @@ fn check_past(revision: Revision, now: Revision) -> Result<(), Error> {
 
 fn version(item: Option<&Item>) -> Option<i64> {
     item.map(|item| item.version)
-}
-
-/// What an undo compares and restores.
-fn content(item: Option<&Item>) -> Option<(&[u8], &[u8])> {
-    item.map(|item| (&*item.value, &*item.attributes))
 }

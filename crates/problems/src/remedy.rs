@@ -17,8 +17,15 @@ pub enum Remedy {
     AwaitRemoval,
     /// A machine is connected, but responds too late.
     CheckLoad,
-    /// This machine does not respond, and the home could remove it.
-    StartOrRemove(String),
+    /// A machine does not respond. Its removal cannot be undone, so that command is not the one to copy.
+    StartOrRemove {
+        /// The command that starts the machine, unless its supervisor does that.
+        start: Option<String>,
+        /// The command that removes it.
+        removal: String,
+        /// Where that command runs.
+        hub: String,
+    },
     /// The cause of an outage is unknown.
     CheckHome,
     /// The home runs, but the observer cannot use it.
@@ -116,7 +123,7 @@ impl Remedy {
             | Self::ReplaceBucket
             | Self::StartOrRebuild(_)
             | Self::Rebuild(_) => command(Advice::RecoverDryRun),
-            Self::StartOrRemove(machine) => command(Advice::RemoveMachine(machine)),
+            Self::StartOrRemove { start, .. } => start.clone(),
             Self::AddWitness => command(Advice::TokenForWitness(&"REGION")),
             Self::ContinueWithoutStandby => {
                 command(Advice::ConfigSetTo(&"move.on_standby_loss=continue"))

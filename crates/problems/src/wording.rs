@@ -799,9 +799,9 @@ impl Remedy {
             Self::CheckLoad => {
                 "Its link is still open, so it is slow or has only just stopped. If this lasts, check its load and the network path to it."
             }
-            Self::StartOrRemove(_) => {
-                "Start what has stopped, or repair the network path to it. Only if it is lost for good:"
-            }
+            Self::StartOrRemove { removal, hub, .. } => &format!(
+                "Start what has stopped, or repair the network path to it. (If it is lost for good, run `{removal}` on {hub} instead.)"
+            ),
             Self::CheckHome => "Check the home's machines, its etcd and the network.",
             Self::CheckPathToHome => "Check the home's machines, and the network path to them.",
             Self::CheckTarget(region) => &format!("Check the machines and the etcd of {region}."),

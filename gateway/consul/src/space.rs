@@ -1,10 +1,13 @@
 //! The KV entries under the names that clients use, for history, undo and the status page.
 
 use bytes::Bytes;
-use meridian_history::{Edit, Error, Item, Ownership, Selection, Space, Written, write_guarded};
+use meridian_history::{
+    Edit, Error, Item, LockState, Ownership, Selection, Space, Written, write_guarded,
+};
 use meridian_home::cluster::Cluster;
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision};
+use meridian_keyspace::{KeyRange, LeaseId, RangeQuery, Record, Revision, SharedKeyspace};
 use meridian_macros::async_trait;
+use serde_json::Value;
 
 use crate::{
     catalog::Catalog,
@@ -16,6 +19,39 @@ use crate::{
 pub(crate) struct ConsulKeys<'a> {
     pub(crate) layout: KvLayout,
     pub(crate) catalog: &'a Catalog,
+}
+
+impl ConsulKeys<'_> {
+    /// Returns the semaphore for which the key `name` of `session` contends, if it does.
+    ///
+    /// Each contender acquires `FOLDER/SESSION`, whether or not it gets a slot. `FOLDER/.lock` lists the holders.
+    fn semaphore(
+        &self,
+        name: &[u8],
+        session: &str,
+        replica: &SharedKeyspace,
+    ) -> Option<(Vec<u8>, LockState)> {
+        let folder = str::from_utf8(name).ok()?.strip_suffix(session)?;
+        let key = KeyRange::single(&self.layout.key(&format!("{folder}.lock")));
+        let mut found = None;
+        let query = RangeQuery::of(key.span());
+        let read =
+            replica.read(|keys| keys.range(&query, &mut |record| found = Some(record.clone())));
+        read.ok()?;
+        let lock: Value =
+            serde_json::from_slice(Entry::decode(found?.fields().value).value).ok()?;
+        // Consul's Go client writes an object, and its guide a list.
+        let is_holder = match lock.get("Holders")? {
+            Value::Array(holders) => holders.iter().any(|holder| holder == session),
+            holders => holders.get(session).is_some(),
+        };
+        let state = if is_holder {
+            LockState::Holding
+        } else {
+            LockState::Waiting
+        };
+        Some((folder.into(), state))
+    }
 }
 
 #[async_trait]
@@ -59,7 +95,7 @@ impl Space for ConsulKeys<'_> {
         (self.layout.key(name) == record.key()).then(|| (name.into(), item))
     }
 
-    fn ownership(&self, name: &[u8], item: &Item) -> Option<Ownership> {
+    fn ownership(&self, name: &[u8], item: &Item, replica: &SharedKeyspace) -> Option<Ownership> {
         let id = Entry::decode(&item.stored).session;
         let session = self
             .catalog
@@ -74,7 +110,10 @@ impl Space for ConsulKeys<'_> {
             .to_owned(),
             // Consul lets a session outlive its TTL, so the time of its lease would mislead.
             lease: LeaseId::NONE,
-            lock: Some((name.to_vec(), 0)),
+            lock: Some(
+                self.semaphore(name, id, replica)
+                    .unwrap_or_else(|| (name.to_vec(), LockState::Exclusive)),
+            ),
             since: Revision::ZERO,
         })
     }

@@ -7,8 +7,11 @@ const METADATA = ".metadata.yml";
 const OLDER_METADATA = ".meta.yml";
 const DESCRIPTIONS = ["appName", "configTags", "desc"];
 
-/** A small ZIP file can unpack to more than the browser's memory. */
-const UNPACKED_BYTES_MAX = 64 << 20;
+/** A ZIP file without the extensions for 64 bits counts its files in 16 bits. One of them is the metadata. */
+const CONFIGS_MAX = 65_533;
+
+/** What macOS adds to a folder that it packs. */
+const LITTER = /^__MACOSX\/|(^|\/)\.DS_Store$/;
 
 function namespaceOf(prefix) {
   const [, namespace] = prefix.match(/^([^/]+)\//) ?? [];
@@ -16,8 +19,10 @@ function namespaceOf(prefix) {
   return namespace;
 }
 
-export function write(entries, prefix) {
-  namespaceOf(prefix);
+export function write(entries, bytesMax) {
+  const namespaces = new Set(entries.map(({ name }) => namespaceOf(name)));
+  if (namespaces.size > 1) throw new Error(`A file holds one namespace, and these configs are in ${namespaces.size}. Open a namespace first.`);
+  if (entries.length > CONFIGS_MAX) throw new Error(`A file holds ${CONFIGS_MAX} configs. Export one group at a time.`);
   const files = {};
   const metadata = [];
   const skipped = [];
@@ -35,19 +40,40 @@ export function write(entries, prefix) {
     }
   }
   files[METADATA] = new TextEncoder().encode(jsyaml.dump({ metadata }));
+  if (Object.values(files).reduce((sum, { length }) => sum + length, 0) > bytesMax) {
+    throw new Error(`The file would unpack to more than ${bytesMax >> 20} MiB. Export one group at a time.`);
+  }
   return { bytes: fflate.zipSync(files), skipped };
 }
 
-export function read(bytes, prefix) {
-  const namespace = namespaceOf(prefix);
+/**
+ * A small ZIP file can unpack to more than the browser's memory.
+ * @param {Uint8Array} bytes
+ * @param {number} bytesMax
+ * @returns {Record<string, Uint8Array>}
+ */
+function unpack(bytes, bytesMax) {
   let unpackedBytes = 0;
-  const files = fflate.unzipSync(bytes, {
-    filter({ name, size, originalSize }) {
-      unpackedBytes += Math.max(size, originalSize);
-      if (unpackedBytes > UNPACKED_BYTES_MAX) throw new Error(`The file unpacks to more than ${UNPACKED_BYTES_MAX >> 20} MiB. Split it.`);
-      return !name.endsWith("/");
-    },
-  });
+  const filter = ({ name, size, originalSize, compression }) => {
+    unpackedBytes += compression === 0 ? size : originalSize;
+    return unpackedBytes <= bytesMax && !name.endsWith("/") && !LITTER.test(name);
+  };
+  let files;
+  try {
+    files = fflate.unzipSync(bytes, { filter });
+  } catch {
+    throw new Error("The file is not a ZIP file, or it is incomplete. Use a file that Nacos or this page has exported.");
+  }
+  if (unpackedBytes > bytesMax) throw new Error(`The file unpacks to more than ${bytesMax >> 20} MiB. Split it.`);
+  if (!files[METADATA] && Object.keys(files).some((path) => path.endsWith(`/${METADATA}`))) {
+    throw new Error(`The file has ${METADATA} in a folder. Pack the contents of that folder, and not the folder itself.`);
+  }
+  return files;
+}
+
+export function read(bytes, prefix, bytesMax) {
+  const namespace = namespaceOf(prefix);
+  const files = unpack(bytes, bytesMax);
   const items = files[METADATA] ? readMetadata(files[METADATA]) : new Map();
   const applications = readApplications(files[OLDER_METADATA]);
   const entries = [];
@@ -60,6 +86,7 @@ export function read(bytes, prefix) {
     if (path.split("/").length === 2) entries.push({ name: `${namespace}/${path}`, bytes: content, attribute, descriptions });
     else skipped.push({ name: path, reason: "its path is not GROUP/DATAID" });
   }
+  for (const path of items.keys()) if (!files[path]) skipped.push({ name: path, reason: `${METADATA} lists it, but the file lacks it` });
   return { entries, skipped };
 }
 
@@ -84,8 +111,13 @@ function readApplications(bytes) {
 
 /** Returns the type and the descriptions of each GROUP/DATAID that has any. */
 function readMetadata(bytes) {
-  // This schema keeps a name such as 1.10 a string.
-  const metadata = jsyaml.load(new TextDecoder().decode(bytes), { schema: jsyaml.FAILSAFE_SCHEMA })?.metadata;
+  let metadata;
+  try {
+    // This schema keeps a name such as 1.10 a string.
+    metadata = jsyaml.load(new TextDecoder("utf-8", { fatal: true }).decode(bytes), { schema: jsyaml.FAILSAFE_SCHEMA })?.metadata;
+  } catch ({ mark }) {
+    throw new Error(`${METADATA} is not ${mark ? `valid YAML in line ${mark.line + 1}` : "YAML in UTF-8"}. Use a file that Nacos has exported.`);
+  }
   if (!Array.isArray(metadata)) throw new Error(`${METADATA} has no list named metadata. Use a file that Nacos has exported.`);
   return new Map(metadata.filter(Boolean).map((item) => [`${item.group}/${item.dataId}`, item]));
 }

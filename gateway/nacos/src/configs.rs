@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Nacos stores any other type as the first.
-const TYPES: [&str; 7] = ["text", "properties", "yaml", "json", "xml", "html", "toml"];
+pub(crate) const TYPES: [&str; 7] = ["text", "properties", "yaml", "json", "xml", "html", "toml"];
 
 /// The texts that describe a config to people: the name under which each is stored and which v2 and v3 use, and its
 /// name in v1 and gRPC.

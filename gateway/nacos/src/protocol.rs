@@ -32,6 +32,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     call::{Gateway, NO_LOGINS},
+    configs::TYPES,
     developer::PasswordLogin,
     grpc, http, import,
     names::{self, CONFIGS, ConfigName, NAMESPACES, PREFIX},
@@ -106,6 +107,7 @@ impl Protocol for Nacos {
             login: Some("Nacos password"),
             has_titles: true,
             has_listeners: true,
+            types: &TYPES,
             file_format: Some(FileFormat {
                 extension: "zip",
                 module: include_str!("../page/files.mjs"),

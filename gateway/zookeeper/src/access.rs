@@ -334,7 +334,9 @@ mod tests {
         assert!(tree.oldest_pending().is_none());
         assert!(is_protected(&tree.store.replica, PREFIX, false));
         let nodes = PastTree::new(PREFIX, revision, restored);
-        let nodes = nodes.nodes().filter(|(_, node)| node.data() == "old");
+        let nodes = nodes
+            .nodes("/", true)
+            .filter(|(_, node)| node.data() == "old");
         let nodes: Vec<_> = nodes
             .map(|(path, node)| format!("{path} {}", node.describe_acl()))
             .collect();

@@ -13,10 +13,10 @@ use crate::{
     command::Command,
     journal::Journal,
     jute::{Encode, decode},
-    node::{CONTAINER, Caller, Node, parent_of, validate_path},
+    node::{CONTAINER, Caller, Node, descendants_prefix, parent_of, validate_path},
     proto::{Acl, ClientRequest, EventType, Identity, NewNode, Operations, Stat},
     sessions::random_id,
-    store::{NODES, Store, Writes},
+    store::{Store, Writes},
     writer::{BACKLOG_BYTES_MAX, BATCH_BYTES, WriteError, Writer},
 };
 
@@ -176,13 +176,20 @@ impl PastTree {
         Self(Journal::of_records(prefix, revision, records))
     }
 
-    /// Returns all nodes with their paths.
-    pub fn nodes(&self) -> impl Iterator<Item = (String, PastNode)> {
+    /// Returns the node `top` with its path, and all below it if `has_descendants`.
+    pub fn nodes(
+        &self,
+        top: &str,
+        has_descendants: bool,
+    ) -> impl Iterator<Item = (String, PastNode)> + use<'_> {
         let store = &self.0.store;
-        let paths = store.names(NODES).into_iter().map(|name| match &*name {
-            "" => "/".to_owned(),
-            name => name.replacen("//", "/", 1),
-        });
+        let mut paths = vec![top.to_owned()];
+        if has_descendants {
+            let folder = top.trim_end_matches('/');
+            let names = store.names(&descendants_prefix(top)).into_iter();
+            paths.extend(names.map(|name| format!("{folder}/{name}").replacen("//", "/", 1)));
+        }
+        let paths = paths.into_iter();
         paths.filter_map(move |path| PastNode::load(store, &path).map(|node| (path, node)))
     }
 

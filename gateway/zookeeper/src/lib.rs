@@ -21,6 +21,7 @@ mod import;
 mod journal;
 pub mod jute;
 mod kerberos;
+mod locks;
 mod metrics;
 mod node;
 mod pipeline;

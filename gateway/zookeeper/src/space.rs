@@ -7,24 +7,15 @@ use meridian_history::{
     Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree, TreeEntry, Written,
 };
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
-use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, prefix_end};
+use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace, prefix_end};
 use meridian_macros::async_trait;
 
 use crate::{
     frontend::Frontend,
     history::{NodeChange, PastNode, PastTree, restore},
+    locks,
     node::{descendants_prefix, validate_path},
 };
-
-/// What precedes the sequence number in the locks and elections of ZooKeeper's recipes, Curator and Kazoo.
-const LOCK_NAMES: [&str; 6] = [
-    "-lock-",
-    "-latch-",
-    "__lock__",
-    "__rlock__",
-    "__READ__",
-    "__WRIT__",
-];
 
 /// The nodes of the ZooKeeper tree.
 pub(crate) struct Znodes {
@@ -60,22 +51,30 @@ impl Space for Znodes {
 
     fn items(
         &self,
+        selection: &Selection,
         revision: Revision,
         records: Vec<Record>,
         visit: &mut dyn FnMut(Vec<u8>, Item),
     ) {
         let tree = PastTree::new(&self.frontend.state.prefix, revision, records);
-        tree.nodes()
+        selected_nodes(&tree, selection)
             .for_each(|(path, node)| visit(path.into(), node_item(&node)));
     }
 
-    fn decoder(&self, revision: Revision, records: Vec<Record>) -> Decoder<'_> {
+    fn decoder(
+        &self,
+        selection: &Selection,
+        revision: Revision,
+        records: Vec<Record>,
+    ) -> Decoder<'_> {
         let mut tree = PastTree::new(&self.frontend.state.prefix, revision, records);
-        let mut nodes: HashMap<_, _> = tree.nodes().collect();
+        let mut nodes: HashMap<_, _> = selected_nodes(&tree, selection).collect();
+        let selection = selection.clone();
         Box::new(move |change| {
             let edits = tree
                 .apply(change)
                 .into_iter()
+                .filter(|(path, ..)| self.selects(&selection, path.as_bytes()))
                 .filter_map(|(path, node, author)| {
                     let after = node.as_ref().map(node_item);
                     let before = match node {
@@ -95,25 +94,16 @@ impl Space for Znodes {
         })
     }
 
-    fn ownership(&self, path: &[u8], item: &Item) -> Option<Ownership> {
+    fn ownership(&self, path: &[u8], item: &Item, _: &SharedKeyspace) -> Option<Ownership> {
         let session = past_node(item)?.session()?;
-        let (parent, name) = str::from_utf8(path).ok()?.rsplit_once('/')?;
-        let sequence = name
-            .split_at_checked(name.len().saturating_sub(10))
-            .and_then(|(start, digits)| {
-                let is_lock = LOCK_NAMES
-                    .iter()
-                    .any(|name| format!("-{start}").ends_with(name));
-                if is_lock {
-                    digits.parse::<i64>().ok()
-                } else {
-                    None
-                }
-            });
         Some(Ownership {
             owner: format!("session {session:#x}"),
             lease: LeaseId::NONE,
-            lock: sequence.map(|number| (format!("{parent}/").into(), number)),
+            lock: locks::of_node(
+                &self.frontend.state.journal.read().store,
+                path_of(path)?,
+                session,
+            ),
             since: Revision::ZERO,
         })
     }
@@ -248,6 +238,15 @@ impl Tree for Znodes {
             |path| (self.frontend.state.journal.read().store).count(&descendants_prefix(path));
         folder_path(folder).map_or(0, count).unsigned_abs()
     }
+}
+
+fn selected_nodes(
+    tree: &PastTree,
+    Selection { name, is_prefix }: &Selection,
+) -> impl Iterator<Item = (String, PastNode)> {
+    let name = String::from_utf8_lossy(name);
+    let top = name.strip_suffix('/').unwrap_or(&name);
+    tree.nodes(if top.is_empty() { "/" } else { top }, *is_prefix)
 }
 
 fn path_of(name: &[u8]) -> Option<&str> {

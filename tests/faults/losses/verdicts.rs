@@ -212,7 +212,11 @@ fn findings(overview: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the machines on which the overview advises to recover.
 pub(super) fn advised_machines(overview: &Value) -> Vec<&str> {
-    let advice = findings(overview).filter(|found| found["command"] == RECOVER);
+    let advice = findings(overview).filter(|found| {
+        found["command"]
+            .as_str()
+            .is_some_and(|command| command.starts_with(RECOVER))
+    });
     advice
         .filter_map(|found| found["run_on"].as_str())
         .collect()

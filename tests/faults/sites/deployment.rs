@@ -402,6 +402,11 @@ pub(super) fn has_bucket() -> bool {
     env_number("MERIDIAN_BUCKET").unwrap_or(false)
 }
 
+/// The `node.memory_bytes` of the machines that serve clients, if they have that setting.
+pub(super) fn memory_mib() -> Option<u64> {
+    env_number("MERIDIAN_MEMORY_MIB")
+}
+
 fn has_balancers() -> bool {
     env_number("MERIDIAN_BALANCERS").unwrap_or(false)
 }
@@ -458,6 +463,9 @@ fn configure(machine: &Machine) -> Result<()> {
     if machine.role == Role::Site {
         writeln!(file, "[hub]\ncertificate_users = ['*=*']")?;
         writeln!(file, "[move]\ndurability = '{}'", durability())?;
+    }
+    if let Some(mib) = memory_mib() {
+        machine.set(&format!("node.memory_bytes = {}", mib << 20))?;
     }
     Ok(())
 }

@@ -30,6 +30,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     Runner,
     deployment::{Deployment, has_bucket},
+    operator::Operator,
     progress::{self, Outcome},
     requests,
     workload::Workload,
@@ -110,7 +111,7 @@ const BALLAST_WRITES: usize = 8;
 /// Shorter than a copy of the data takes.
 const COPY_COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 
-const REQUIRED_OPERATIONS: [&str; 13] = [
+const REQUIRED_OPERATIONS: [&str; 14] = [
     "etcd registers, completed",
     "Consul registers, completed",
     "ZooKeeper registers, completed",
@@ -123,6 +124,7 @@ const REQUIRED_OPERATIONS: [&str; 13] = [
     "local reads",
     "locks",
     "paged lists",
+    "undos",
     "watch events",
 ];
 
@@ -188,6 +190,7 @@ enum Schedule {
 
 struct Faults {
     workload: Workload,
+    operator: Option<Operator>,
     stages: VecDeque<Stage>,
     deck: Deck<Kind>,
     /// The machines that were lost before [`Stage::LoseHomeAndArbiter`], and do not return.
@@ -230,6 +233,7 @@ impl Preset<Deployment> for Faults {
         let gateway = runner.rng.choice(runner.world.gateways());
         let gateway = gateway.context("no gateway")?;
         self.workload.start_clients(runner, number, gateway).await?;
+        self.operator = Some(Operator::start(&runner.world, gateway, number)?);
         runner.hold(400..4_000).await;
         // The promises hold for an installation that is protected when the faults begin.
         let epoch = self.workload.roles.epoch;
@@ -325,6 +329,10 @@ impl Preset<Deployment> for Faults {
         let total = count_local_reads(&runner.world).await?;
         let local_reads = total.saturating_sub(self.local_reads);
         runner.summary.operations.add("local reads", local_reads);
+        let operator = self.operator.take().context("no operator works")?;
+        let undos = operator.check(&runner.world).await;
+        let undos = undos.map(|count| runner.summary.operations.add("undos", count));
+        runner.check(undos).await?;
         self.workload.check_clients(runner).await
     }
 
@@ -341,6 +349,7 @@ impl Faults {
         };
         Ok(Self {
             workload: Workload::start(runner).await?,
+            operator: None,
             stages: [FIRST_STAGES, stages, LAST_STAGES].concat().into(),
             deck: Deck::new([&COMPLETE, &COMPLETE, &PARTIAL[..], &SLOW, kinds].concat()),
             lost_earlier: BTreeSet::new(),

@@ -686,10 +686,69 @@ async fn edit_keeps_the_owner_of_a_key_and_overwrites_nothing_unseen() -> Result
 
     let lock = all.keys("consul", "", json!("owners")).await?.remove(0);
     ensure!(
-        lock["name"] == "owned" && lock["owner"].to_string().contains(session),
+        lock["name"] == "owned"
+            && lock["holders"][0]["owner"].to_string().contains(session)
+            && lock["waiting"].is_null(),
         "{lock}"
     );
     let lock = all.keys("zookeeper", "/", json!("owners")).await?.remove(0);
-    ensure!(lock["key"] == holder && lock["waiting"] == 1, "{lock}");
+    ensure!(
+        lock["holders"][0]["key"] == holder && lock["waiting"] == 1,
+        "{lock}"
+    );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_of_a_zookeeper_semaphore_are_not_its_holders() -> Result<()> {
+    const EPHEMERAL: i32 = 1;
+    const NUMBERED: i32 = 3;
+    let home = Cluster::single(Release::newest()?).await?;
+    let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
+    let mut holder = all.zookeeper("ann:secret").await?;
+    let mut waiter = all.zookeeper("ann:secret").await?;
+    for path in [
+        "/curator",
+        "/curator/locks",
+        "/curator/leases",
+        "/kazoo",
+        "/kazoo-__lock__",
+    ] {
+        create(&mut holder, path, 0).await?;
+    }
+    let mut held = Vec::new();
+    for (path, flags) in [
+        ("/curator/leases/_c_b-lease-", NUMBERED),
+        ("/curator/leases/_c_c-lease-", NUMBERED),
+        ("/kazoo/0a", EPHEMERAL),
+        ("/kazoo/0b", EPHEMERAL),
+    ] {
+        held.push(create(&mut holder, path, flags).await?);
+    }
+    for path in [
+        "/curator/locks/_c_z-lock-",
+        "/curator/leases/_c_a-lease-",
+        "/curator/locks/_c_y-lock-",
+        "/kazoo-__lock__/0c__lock__",
+    ] {
+        create(&mut waiter, path, NUMBERED).await?;
+    }
+    let mut locks = all.keys("zookeeper", "/", json!("owners")).await?;
+    locks.retain(|line| line["line"] == "lock");
+    let describe = |lock: &Value| {
+        let holders = lock["holders"].as_array().into_iter().flatten();
+        json!([
+            lock["name"],
+            Vec::from_iter(holders.map(|holder| &holder["key"])),
+            lock["waiting"]
+        ])
+    };
+    same(
+        "the semaphores",
+        Vec::from_iter(locks.iter().map(describe)),
+        vec![
+            json!(["/curator/", held[..2], 2]),
+            json!(["/kazoo/", held[2..], 1]),
+        ],
+    )
 }

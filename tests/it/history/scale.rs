@@ -182,10 +182,18 @@ async fn pages_of_folders_and_searches_have_every_name_once_and_in_order() -> Re
                 entries_of(&names, folder),
             )?;
         }
-        let (found, more) =
-            request(&"/top"[start..], json!({"search": {"text": "TOP/"}}), 12).await?;
-        let found: Vec<_> = found.into_iter().map(|(name, _)| name).collect();
-        same(space, (&found[..], more), (&names[1..13], true))?;
+        for limit in [1, 12] {
+            let mut found = Vec::<String>::new();
+            let mut more = true;
+            while more {
+                let search = json!({"search": {"text": "TOP/", "after": found.last().map_or("", String::as_str)}});
+                let page = request(&"/top"[start..], search, limit).await?;
+                ensure!(page.0.len() == limit || !page.1, "{page:?}");
+                found.extend(page.0.into_iter().map(|(name, _)| name));
+                more = page.1;
+            }
+            same(space, &found[..], &names[1..])?;
+        }
     }
     let top = all.request(&json!({"prefix": true})).await?;
     same(

@@ -38,6 +38,10 @@ const COMPONENTS: &[(&str, &str)] = &[
         "archive conf engine history home keyspace link problems relay standby revlog runtime site",
     ),
     (
+        "data",
+        "admin archive catalog conf engine etcd-api frontend history home keyspace runtime",
+    ),
+    (
         "installation",
         "bucket conf etcd-api etcd-client home keyspace link problems relay standby revlog runtime site",
     ),

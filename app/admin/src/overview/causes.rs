@@ -6,10 +6,12 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
+use meridian_advice::Advice;
 use meridian_problems::{Consequence, Origin, Problem, Remedy};
 use meridian_site::Stage;
 
 use super::{
+    commands,
     findings::SETTLE_SECONDS,
     installation::{HomeState, Installation},
     recovery::{has_quorum, is_arbiter_lost},
@@ -532,10 +534,18 @@ fn describe_loss(installation: &Installation<'_>, lost: &[ListedMachine]) -> Opt
         && installation.is_up()
         && first.has_started
     {
-        let remedy = Remedy::StartOrRemove(first.name.clone());
+        let remedy = Remedy::StartOrRemove {
+            start: commands::start(observation, &first.name),
+            removal: format!(
+                "{}{}",
+                Advice::RemoveMachine(&first.name),
+                commands::dir_option(observation, &hub.name)
+            ),
+            hub: hub.name.clone(),
+        };
         Check::Health
             .found(severity, problem)
-            .advise(remedy, Some(&hub.name))
+            .advise(remedy, Some(&first.name))
     } else {
         Check::Health.found(severity, problem)
     };

@@ -354,27 +354,36 @@ impl<'a> Installation<'a> {
         self.failover.durability == Durability::Standby && has_all_writes
     }
 
-    /// Returns why writes would stop if the standby in `region` were lost.
-    pub(super) fn dependence_on(&self, region: &str) -> Option<&'static str> {
-        if !self.sites.contains(&region) {
-            None
-        } else if self.failover.automatic && !self.failover.arbiter_reachable {
-            Some("the arbiter is unavailable")
-        } else {
-            let is_last = self.candidates().all(|other| other.region() == region);
-            if self.needs_standby() && is_last {
-                Some("no other standby can store them")
-            } else {
-                None
-            }
+    /// Returns the last revision that the standby in `region` is known to have stored, also if it has no elected hub.
+    pub(super) fn stored_revision(&self, region: &str) -> Option<i64> {
+        if let Some(standby) = self
+            .standbys
+            .iter()
+            .find(|standby| standby.region() == region)
+        {
+            return Some(standby.takeover.revision);
         }
+        let hubs = self
+            .observation
+            .responding()
+            .filter(|node| node.region == region);
+        let reported = hubs.filter_map(ObservedNode::site).flat_map(|site| {
+            let members = site
+                .etcd
+                .endpoints
+                .iter()
+                .filter_map(|member| member.revision);
+            members.chain(site.mirror.as_ref().map(|mirror| mirror.mirrored_revision))
+        });
+        reported.max().filter(|revision| *revision > 0)
     }
 
     /// The number of revisions that `standby` is known to lack.
-    pub(super) fn lag(&self, Standby { mirror, .. }: Standby<'_>) -> u64 {
-        // Documents are taken at different times, so compare a following mirror with the revision in its own one.
-        let elsewhere = if mirror.state == State::Following {
-            0
+    pub(super) fn lag(&self, standby: Standby<'_>) -> u64 {
+        let mirror = standby.mirror;
+        // Documents are taken at different times, so compare a mirror that keeps up with the revisions in its own one.
+        let elsewhere = if mirror.state == State::Following && !standby.is_behind() {
+            standby.node.status.engine.revision
         } else {
             self.revision
         };

@@ -15,6 +15,9 @@ pub struct Overview {
     pub home: Option<String>,
     /// The hub that can start a switchover.
     pub home_hub: Option<String>,
+    /// What a command on that hub needs at its end to select the node.
+    #[serde(default)]
+    pub home_hub_option: String,
     pub epoch: Epoch,
     pub revision: i64,
     pub verdict: Verdict,
@@ -73,6 +76,8 @@ pub struct Region {
     pub state: String,
     /// What the loss of this region would mean for the others.
     pub if_lost: Option<String>,
+    /// What its standby lacks.
+    pub lag: Option<String>,
     /// The highest staleness among the region's replicas.
     pub staleness_ms: Option<u64>,
     /// The link to the home.
@@ -152,6 +157,7 @@ pub struct Node {
     pub level: Level,
     pub state: String,
     pub version: Option<String>,
+    /// That of the standby on a standby's machine, and else that of the replica.
     pub revision: Option<i64>,
     pub staleness_ms: Option<u64>,
     pub connections: Option<u64>,

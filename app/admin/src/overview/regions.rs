@@ -10,6 +10,7 @@ use meridian_standby::status::VerifyVerdict;
 use super::{
     etcd,
     installation::{HomeState, Installation, Standby},
+    loss,
     model::{Link, Move, Node, Region, RegionRole, StandbyState, ago},
 };
 use crate::{
@@ -116,21 +117,6 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         }
         _ => text(Level::Warning, "No gateway is ready"),
     };
-    let has_one_standby = installation.needs_standby() && installation.candidates().count() < 2;
-    let if_lost = match installation.successor() {
-        _ if is_site && installation.arbiter_lacks_member() => "writes may stop".to_owned(),
-        _ if !is_home && installation.dependence_on(name).is_none() => "writes continue".to_owned(),
-        Some(next) if is_home && !has_one_standby && !installation.lacks_arbiter(next) => {
-            if installation.arbiter_lacks_member() {
-                "writes may stop".to_owned()
-            } else if installation.is_automatic(next) {
-                format!("{} takes over", next.region())
-            } else {
-                "manual failover".to_owned()
-            }
-        }
-        Some(_) | None => "writes stop".to_owned(),
-    };
     let role = match is_site || standby.is_some() {
         _ if is_home => RegionRole::Home,
         true => RegionRole::Standby,
@@ -143,10 +129,16 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         role,
         level,
         state,
-        if_lost: if installation.is_up() && !responding.is_empty() {
-            Some(if_lost)
+        if_lost: if installation.is_up() && (!responding.is_empty() || witness == Some(Level::Ok)) {
+            Some(loss::describe(installation, name))
         } else {
             None
+        },
+        lag: match role {
+            RegionRole::Standby if installation.is_up() && !responding.is_empty() => {
+                Some(lag(installation, name, standby))
+            }
+            _ => None,
         },
         staleness_ms: nodes.iter().filter_map(|node| node.staleness_ms).max(),
         link: if installation.home.is_some() && !is_home {
@@ -164,6 +156,27 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         standby: standby.map(|standby| standby_details(installation, standby)),
         etcd: etcd::cluster(installation.observation, &responding),
         nodes,
+    }
+}
+
+/// Says what a standby lacks. Without an elected hub, it has no [`Standby`].
+fn lag(installation: &Installation<'_>, region: &str, standby: Option<Standby<'_>>) -> String {
+    let Some(standby) = standby else {
+        let missing = |stored| {
+            revisions(
+                installation
+                    .revision
+                    .saturating_sub(stored)
+                    .max(0)
+                    .unsigned_abs(),
+            )
+        };
+        return (installation.stored_revision(region)).map_or("unknown".to_owned(), missing);
+    };
+    let count = revisions(installation.lag(standby));
+    match standby.takeover.loss_seconds {
+        Some(seconds) if standby.is_behind() => format!("{count}, {}", duration(seconds)),
+        Some(_) | None => count,
     }
 }
 
@@ -261,6 +274,8 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         .and_then(|status| status.link.as_ref())
         .is_some_and(|link| link.role == LinkRole::Delegate);
     let has_mirror = last.mirror.is_some() && (!is_hub || last.is_elected());
+    let is_of_standby = (is_hub && installation.sites.contains(&&*node.region))
+        || (installation.standbys.iter()).any(|standby| standby.node.name == node.name);
     let roles = [
         (is_hub, hub),
         (is_gateway, "gateway"),
@@ -284,7 +299,12 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         level,
         state: state.to_owned(),
         version: Some(last.version.clone()).filter(|version| !version.is_empty()),
-        revision: current.map(|status| status.engine.revision),
+        // The replica on a standby's machine follows the home, also while the standby stores nothing.
+        revision: match current {
+            Some(_) if is_of_standby => installation.stored_revision(&node.region),
+            Some(status) => Some(status.engine.revision),
+            None => None,
+        },
         staleness_ms: current.and_then(|status| status.engine.staleness_ms),
         connections: match current {
             Some(status) if is_gateway => Some(status.connections),

@@ -1,5 +1,7 @@
 //! Tests the verdict and the findings that follow from status documents.
 
+mod cards;
+
 use meridian_home::{Durability, EndpointStatus};
 use meridian_keyspace::Revision;
 use meridian_link::NodeName;
@@ -747,7 +749,7 @@ fn a_hostile_gateway_cannot_change_the_verdict_or_control_a_terminal() {
         },
     ];
     forged.site.as_mut().unwrap().stage = Stage::Promoting;
-    let advised = full_disk().advise(Remedy::StartOrRemove("hostile".into()), Some("hostile"));
+    let advised = full_disk().advise(Remedy::FailOver("hostile".into()), Some("hostile"));
     forged.host.findings.push(advised);
     forged.mirror.as_mut().unwrap().home_revision = i64::MIN;
     forged.history = serde_json::from_value(serde_json::json!([
@@ -798,15 +800,14 @@ fn older_etcd_is_reported_before_a_move_and_after_it() {
 
 #[test]
 fn help_links_lead_to_sections_that_the_admin_port_serves() {
-    let mut files = crate::server::page::FILES.iter();
-    let (_, runbook) = files.find(|(path, _)| *path == "/docs/runbook.md").unwrap();
     let mut hubs = after(&with_arbiter(), Hubs::lose_home);
     hubs.node(EU).host.findings.push(full_disk());
     let attention = hubs.assess().attention;
     assert_eq!(attention.len(), 2, "{attention:?}");
     for item in attention {
-        let heading = format!("\n### {}\n", item.code.unwrap());
-        assert!(runbook.contains(&heading), "{heading}");
+        let code = item.code.unwrap();
+        let html = crate::server::help::render(&code).unwrap();
+        assert!(html.contains(&format!(">{code}</h3>")), "{html}");
     }
 }
 

@@ -9,6 +9,7 @@ use meridian_site::TAKEOVER_TIMEOUT;
 
 use super::{
     installation::{HomeState, Installation, Standby},
+    loss::{self, HomeLoss},
     model::{KeyFigure, Survivability, Verdict},
     outage::{self, Outage, Wait},
     recovery,
@@ -101,7 +102,12 @@ fn while_up(installation: &Installation<'_>) -> Decision {
             detail,
         )
     };
-    let Some(next) = installation.successor() else {
+    let loss = loss::of_home(installation);
+    let (HomeLoss::NeedsArbiter(next)
+    | HomeLoss::RisksArbiter(next)
+    | HomeLoss::Automatic(next)
+    | HomeLoss::Manual(next)) = loss
+    else {
         if installation.needs_standby() {
             return (
                 no(
@@ -121,7 +127,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         );
     };
     let region = next.region();
-    if installation.lacks_arbiter(next) {
+    if let HomeLoss::NeedsArbiter(_) = loss {
         let detail =
             format!("If region {home} is lost, writes stop until {region} reaches the arbiter.");
         return (
@@ -133,7 +139,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
             restore_arbiter(installation, next),
         );
     }
-    if installation.arbiter_lacks_member() {
+    if let HomeLoss::RisksArbiter(_) = loss {
         let (reason, effect) = match installation.too_slow_seat() {
             Some(seat) => (
                 "a member of the arbiter is too slow",
@@ -152,11 +158,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
             restore_arbiter(installation, next),
         );
     }
-    let dependence = installation
-        .sites
-        .iter()
-        .find_map(|site| Some((site, installation.dependence_on(site)?)));
-    if let Some((site, reason)) = dependence {
+    if let Some((site, reason)) = loss::dependence(installation) {
         let detail = format!(
             "If region {site} is lost, writes stop because {reason}. If {home} is lost, {region} can take over."
         );
@@ -166,7 +168,7 @@ fn while_up(installation: &Installation<'_>) -> Decision {
         };
         return (with_loss(verdict, installation, next), None);
     }
-    let (answer, how, action) = if installation.is_automatic(next) {
+    let (answer, how, action) = if let HomeLoss::Automatic(_) = loss {
         (
             Survivability::Automatic,
             "automatically",

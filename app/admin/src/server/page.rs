@@ -15,22 +15,20 @@ pub(super) const FORMATS_PATH: &str = "/page/formats/";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 macro_rules! files {
-    (page: $($page:literal)*; docs: $($doc:literal)*) => {&[
+    ($($page:literal)*) => {&[
         ("/", include_str!("../../page/index.html")),
         ("/data.html", include_str!("../../page/data.html")),
         $((concat!("/page/", $page), include_str!(concat!("../../page/", $page))),)*
-        $((concat!("/docs/", $doc), include_str!(concat!("../../../../docs/", $doc))),)*
     ]};
 }
 
 /// The paths and contents of the pages' files.
-pub(crate) const FILES: &[(&str, &str)] = files! {
-    page: "base.js" "icon.svg" "page.css" "page.js"
-        "catalog.js" "data.css" "data.js" "difference.js" "editor.js" "keys.js" "text.js" "transfer.js" "tree.js"
+pub(super) const FILES: &[(&str, &str)] = files! {
+    "base.js" "help.css" "icon.svg" "page.css" "page.js"
+        "catalog.js" "changes.js" "data.css" "data.js" "difference.js" "editor.js" "import.js" "keys.js" "text.js" "transfer.js" "tree.js"
         "vendor/LICENSE" "vendor/diff.min.js" "vendor/fflate.js" "vendor/js-yaml.umd.min.js" "vendor/uPlot.iife.min.js" "vendor/uPlot.min.css"
         "vendor/codemirror/codemirror.css" "vendor/codemirror/codemirror.js" "vendor/codemirror/javascript.js"
-        "vendor/codemirror/properties.js" "vendor/codemirror/toml.js" "vendor/codemirror/xml.js" "vendor/codemirror/yaml.js";
-    docs: "runbook.md" "failover.md" "failures.md"
+        "vendor/codemirror/properties.js" "vendor/codemirror/toml.js" "vendor/codemirror/xml.js" "vendor/codemirror/yaml.js"
 };
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>(

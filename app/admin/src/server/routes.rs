@@ -21,7 +21,7 @@ use tokio::{
     sync::{Semaphore, mpsc},
 };
 
-use super::{access::Requester, connections::Streaming, page, turns::Turns};
+use super::{access::Requester, connections::Streaming, help, page, turns::Turns};
 use crate::NodeStatus;
 
 /// Longer than the time that a node waits for the others, so that it can report slow ones as missing.
@@ -120,6 +120,7 @@ impl Routes {
             )
             .route("/metrics", get(metrics));
         let mut router = page::router(&self.key_names)
+            .merge(help::router())
             .merge(public.clone())
             .route("/names.json", get(async |node: Node| json(&node.key_names)))
             .route(

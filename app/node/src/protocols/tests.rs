@@ -10,7 +10,7 @@ use meridian_conf::{Environment, Login, Setting};
 use meridian_embedded::EmbeddedHome;
 use meridian_engine::Mode;
 use meridian_frontend::{CatalogUse, Opened};
-use meridian_history::protocol::{Command, HistoryRequest, Line, Names};
+use meridian_history::protocol::{Command, HistoryRequest, Line, Names, Period};
 use meridian_runtime::{TaskGroup, connect, http_client::secure, telemetry::Metrics, tls};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -133,10 +133,7 @@ async fn use_toy() -> Result<()> {
     assert!(metrics.render().contains(sample));
 
     let request = HistoryRequest {
-        command: Command::History {
-            since: None,
-            until: None,
-        },
+        command: Command::History(Period::default()),
         names: Names::Protocol("toy".to_owned()),
         key: "last".to_owned(),
         values: true,

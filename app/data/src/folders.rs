@@ -4,15 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use meridian_history::{Error, Item, Job, Selection, Tree, TreeEntry, protocol::Line};
 use meridian_keyspace::{KeyRange, KeySpan, RangeQuery, Record, prefix_end};
 use meridian_runtime::{escape, unescape};
 use tokio::task::yield_now;
-
-use crate::{
-    job::Job,
-    protocol::Line,
-    space::{Error, Item, Selection, Tree, TreeEntry},
-};
 
 /// The keys that are taken from the replica at once.
 const BATCH_KEYS: usize = 32;

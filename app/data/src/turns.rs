@@ -24,7 +24,7 @@ const REQUESTS_PER_LOGIN_MAX: usize = 4;
 
 /// The limit on the admin port's requests bounds the size of both maps.
 #[derive(Default)]
-pub(super) struct DeveloperTurns {
+pub(crate) struct DeveloperTurns {
     /// When each address may try its next login.
     by_address: parking_lot::Mutex<HashMap<IpAddr, Arc<Mutex<Instant>>>>,
     by_login: parking_lot::Mutex<HashMap<String, Weak<LoginState>>>,
@@ -36,14 +36,14 @@ struct LoginState {
 }
 
 /// One request of a login.
-pub(super) struct Turn {
+pub(crate) struct Turn {
     login: Arc<LoginState>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Turn {
     /// The lock to hold during an undo. Each login has its own, so that it delays no operator and no other login.
-    pub(super) fn undoing(&self) -> &Mutex<()> {
+    pub(crate) fn undoing(&self) -> &Mutex<()> {
         &self.login.undoing
     }
 }
@@ -52,7 +52,7 @@ impl DeveloperTurns {
     /// Runs the logins of one address one at a time.
     ///
     /// The delay comes before the next login, and also follows a cancelled one. A guesser would not wait for a late refusal.
-    pub(super) async fn log_in<T>(
+    pub(crate) async fn log_in<T>(
         &self,
         peer: IpAddr,
         login: impl Future<Output = Result<T, Error>>,
@@ -77,7 +77,7 @@ impl DeveloperTurns {
     }
 
     /// Fails if the login has too many requests. Waiting would keep the admin port's turn from other logins.
-    pub(super) fn take(&self, name: String) -> Result<Turn, Error> {
+    pub(crate) fn take(&self, name: String) -> Result<Turn, Error> {
         let mut all = self.by_login.lock();
         all.retain(|_, login| login.strong_count() > 0);
         let entry = all.entry(name).or_default();

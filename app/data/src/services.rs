@@ -9,7 +9,7 @@ use meridian_macros::async_trait;
 const AGENTS_REGISTER: &str = "a service is restored by registering it again";
 
 /// The service instances of all regions.
-pub(super) struct Services;
+pub(crate) struct Services;
 
 #[async_trait]
 impl Space for Services {

@@ -14,10 +14,11 @@ use tokio::task::yield_now;
 /// How many revisions are taken from the replica while it is locked.
 const REVISIONS_PER_LOCK: usize = 1024;
 
-pub(crate) struct ReplicaPast(pub(crate) Arc<Engine>);
+/// The past that an engine's replica has.
+pub struct ReplicaPast(pub Arc<Engine>);
 
 impl ReplicaPast {
-    pub(super) fn keyspace(&self) -> Result<Arc<SharedKeyspace>, PastError> {
+    pub(crate) fn keyspace(&self) -> Result<Arc<SharedKeyspace>, PastError> {
         self.0
             .replica()
             .ok_or_else(|| PastError::Unavailable("the replica is loading".to_owned()))

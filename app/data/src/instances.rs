@@ -16,14 +16,14 @@ use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::Revision;
 use meridian_runtime::unescape;
 
-use super::developer::Developer;
+use crate::developer::Developer;
 
 /// A weight is zero, or within these bounds.
 const WEIGHT_MIN: f64 = 0.01;
 const WEIGHT_MAX: f64 = 10_000.0;
 
 /// Whose permission a change needs.
-pub(super) enum Permission<'a> {
+pub(crate) enum Permission<'a> {
     /// The node's own user needs none.
     NotNeeded,
     /// etcd decides for this login of an operator.
@@ -44,11 +44,11 @@ impl Caller for Permitted {
 }
 
 /// Whether this node can change an instance. An agent would restore the values of one that it has registered.
-pub(super) fn is_changeable(store: &Store, instance: &Instance) -> bool {
+pub(crate) fn is_changeable(store: &Store, instance: &Instance) -> bool {
     instance.service.region == store.region && instance.service.record.announcement.is_some()
 }
 
-pub(super) async fn change(
+pub(crate) async fn change(
     store: &Store,
     service: &str,
     request: &InstanceChange,
@@ -73,7 +73,10 @@ pub(super) async fn change(
     let instance = instances
         .iter()
         .find(|instance| {
-            instance.service.record.id.as_bytes() == id && is_changeable(store, instance)
+            let record = &instance.service.record;
+            record.service == service
+                && record.id.as_bytes() == id
+                && is_changeable(store, instance)
         })
         .ok_or_else(missing)?;
     let record = &instance.service.record;

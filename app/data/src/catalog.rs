@@ -13,7 +13,7 @@ use meridian_history::protocol::{self, CatalogView, Health, Line};
 use meridian_keyspace::KeyRange;
 use meridian_runtime::escape;
 
-use super::{developer::Developer, instances::is_changeable};
+use crate::{developer::Developer, instances::is_changeable};
 
 /// The limit for the instances in one answer, and for the checks of one instance.
 const DETAILS_MAX: usize = 10;
@@ -22,13 +22,13 @@ const DETAILS_MAX: usize = 10;
 const LABELS_MAX: usize = 256;
 
 /// The etcd keys that the operator must be allowed to read.
-pub(super) fn ranges() -> Vec<KeyRange> {
+pub(crate) fn ranges() -> Vec<KeyRange> {
     let range = |kind| KeyRange::prefix(format!("{PREFIX}{kind}/").as_bytes());
     ["service", "node", "check", "query"].map(range).into()
 }
 
 /// Returns up to `limit` lines of each kind, and whether there are more.
-pub(super) fn read(
+pub(crate) fn read(
     store: &Store,
     developer: Option<&Developer>,
     view: CatalogView,
@@ -62,7 +62,9 @@ pub(super) fn read(
                     .to_vec()
             };
             let mut all: Vec<_> = regions.iter().flat_map(of).collect();
-            all.retain(|instance| is_visible(developer, instance));
+            all.retain(|instance| {
+                instance.service.record.service == name && is_visible(developer, instance)
+            });
             all.sort_by_key(|instance| std::cmp::Reverse(instance.status));
             kinds.push(
                 all.iter()
@@ -97,38 +99,32 @@ fn services(
     prefix: &str,
     limit: usize,
 ) -> Vec<Line> {
-    let mut all = BTreeMap::<_, Vec<_>>::new();
+    let mut all = BTreeMap::<String, Vec<_>>::new();
     for region in regions {
         let found: Vec<_> = store.catalog.read(|index| {
             let services = index.region(region).services.iter();
-            let selected = services.filter(|(name, entry)| {
-                name.as_str().starts_with(prefix) && !entry.instances.is_empty()
-            });
-            selected
-                .map(|(name, entry)| (name.clone(), entry.instances.clone()))
-                .collect()
+            let selected = services.filter(|(name, _)| name.as_str().starts_with(prefix));
+            selected.map(|(_, entry)| entry.instances.clone()).collect()
         });
-        let visible = found.into_iter().filter_map(|(name, instances)| {
-            let statuses: Vec<Status> = instances
-                .iter()
-                .filter(|instance| is_visible(developer, instance))
-                .map(|instance| instance.status)
-                .collect();
-            (!statuses.is_empty()).then_some((name, statuses))
-        });
-        for (name, statuses) in visible.take(limit) {
-            let count =
-                |wanted: Status| statuses.iter().filter(|status| **status == wanted).count();
-            let health = Health {
-                passing: count(Status::Passing),
-                warning: count(Status::Warning),
-                critical: count(Status::Critical),
-            };
-            all.entry(name).or_default().push((text(region), health));
+        // The index ignores the case of a name. To a protocol that does not, `Pay` and `pay` are two services.
+        let mut by_name = BTreeMap::<&str, Health>::new();
+        let instances = found.iter().flat_map(|instances| instances.iter());
+        for instance in instances.filter(|instance| is_visible(developer, instance)) {
+            let health = by_name.entry(&instance.service.record.service).or_default();
+            match instance.status {
+                Status::Passing => health.passing += 1,
+                Status::Warning => health.warning += 1,
+                Status::Critical => health.critical += 1,
+            }
+        }
+        for (name, health) in by_name.into_iter().take(limit) {
+            all.entry(name.to_owned())
+                .or_default()
+                .push((text(region), health));
         }
     }
     let lines = all.into_iter().map(|(name, regions)| Line::Service {
-        name: text(name.as_str()),
+        name: text(&name),
         regions,
     });
     lines.take(limit).collect()

@@ -12,10 +12,10 @@ use meridian_home::cluster::{Access, Cluster, Credentials};
 use meridian_keyspace::KeyRange;
 use meridian_runtime::unescape;
 
-use crate::status::Components;
+use crate::node::Node;
 
 /// How many keys or changes a developer gets with one request.
-pub(super) const LIMIT_MAX: usize = 1000;
+pub(crate) const LIMIT_MAX: usize = 1000;
 
 /// A rejected user appears in the audit log.
 const USER_BYTES_MAX: usize = 256;
@@ -25,9 +25,9 @@ const REJECTED_USER: &str =
 const REJECTED_TOKEN: &str = "authentication failed: this node has no login with this secret";
 
 /// An authenticated developer.
-pub(super) struct Developer {
+pub(crate) struct Developer {
     /// The home, with the login that the protocol's own port would use.
-    pub(super) cluster: Cluster,
+    pub(crate) cluster: Cluster,
     credential: Credential,
 }
 
@@ -48,7 +48,7 @@ struct EtcdUser {
 impl Developer {
     /// Checks the credential that belongs to the request's names. The replica must have caught up, so that a
     /// deleted token is unknown.
-    pub(super) async fn log_in(node: &Components, request: &HistoryRequest) -> Result<Self, Error> {
+    pub(crate) async fn log_in(node: &Node, request: &HistoryRequest) -> Result<Self, Error> {
         match (&request.names, &request.login, &request.token) {
             (Names::Etcd, Some((user, password)), None) => {
                 Self::with_etcd_user(node, user, password).await
@@ -59,7 +59,7 @@ impl Developer {
                     .iter()
                     .find(|(title, _)| title.eq_ignore_ascii_case(protocol))
                     .and_then(|(_, frontend)| frontend.log_in(secret))
-                    .ok_or_else(|| denied(REJECTED_TOKEN))?;
+                    .ok_or_else(|| Error::Login(REJECTED_TOKEN.to_owned()))?;
                 Ok(Self {
                     cluster: node.engine.cluster().clone(),
                     credential: Credential::Token(login),
@@ -72,7 +72,7 @@ impl Developer {
                     .filter_map(|(_, frontend)| frontend.log_in(secret))
                     .collect();
                 if logins.is_empty() {
-                    return Err(denied(REJECTED_TOKEN));
+                    return Err(Error::Login(REJECTED_TOKEN.to_owned()));
                 }
                 Ok(Self {
                     cluster: node.engine.cluster().clone(),
@@ -85,17 +85,21 @@ impl Developer {
         }
     }
 
-    async fn with_etcd_user(node: &Components, name: &str, password: &str) -> Result<Self, Error> {
+    async fn with_etcd_user(node: &Node, name: &str, password: &str) -> Result<Self, Error> {
         if name.len() > USER_BYTES_MAX {
-            return Err(denied(REJECTED_USER));
+            return Err(Error::Login(REJECTED_USER.to_owned()));
         }
         let credentials = Credentials::new(name, password);
         let cluster = Cluster::new(node.engine.home().clone(), Some(credentials));
         match cluster.login_metadata().await {
             // While its authentication is off, etcd issues no token and would accept every call.
-            Ok(metadata) if metadata.is_empty() => return Err(denied(REJECTED_USER)),
+            Ok(metadata) if metadata.is_empty() => {
+                return Err(Error::Login(REJECTED_USER.to_owned()));
+            }
             Ok(_) => {}
-            Err(error) if error.is_auth_required() => return Err(denied(REJECTED_USER)),
+            Err(error) if error.is_auth_required() => {
+                return Err(Error::Login(REJECTED_USER.to_owned()));
+            }
             Err(error) => return Err(error.into()),
         }
         let permissions = cluster.user_permissions(name).await?;
@@ -118,7 +122,7 @@ impl Developer {
     }
 
     /// Returns the name for the audit log and the history.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let user = match &self.credential {
             Credential::User(user) => user.name.as_str(),
             Credential::Token(login) => login.user(),
@@ -128,25 +132,25 @@ impl Developer {
     }
 
     /// Whether the permissions are etcd's own. A prefix may then contain keys that the login cannot read.
-    pub(super) fn is_etcd_user(&self) -> bool {
+    pub(crate) fn is_etcd_user(&self) -> bool {
         matches!(self.credential, Credential::User(_))
     }
 
     /// Returns a key that an etcd user may read, because the start of a prefix need not be one.
-    pub(super) fn first_readable_key(&self) -> Option<&[u8]> {
+    pub(crate) fn first_readable_key(&self) -> Option<&[u8]> {
         match &self.credential {
             Credential::User(user) => Some(user.readable.first()?.span().start),
             Credential::Token(_) | Credential::Services(_) => None,
         }
     }
 
-    pub(super) fn may_see(&self, instance: &Instance) -> bool {
+    pub(crate) fn may_see(&self, instance: &Instance) -> bool {
         self.catalog_logins()
             .iter()
             .any(|login| login.may_see(instance))
     }
 
-    pub(super) fn may_change(&self, instance: &Instance) -> bool {
+    pub(crate) fn may_change(&self, instance: &Instance) -> bool {
         self.catalog_logins()
             .iter()
             .any(|login| login.may_change(instance))
@@ -160,17 +164,18 @@ impl Developer {
     }
 
     /// Refuses what only operators may ask for, and a request for one key without the permission.
-    pub(super) fn check(&self, request: &HistoryRequest) -> Result<(), Error> {
+    pub(crate) fn check(&self, request: &HistoryRequest) -> Result<(), Error> {
         let operations: &[Operation] = match &request.command {
             Command::Undo(undo) if undo.access => return Err(for_operators("access")),
             Command::List { .. }
             | Command::Search { .. }
-            | Command::Export
-            | Command::History { .. }
+            | Command::Export { .. }
+            | Command::Read(_)
+            | Command::History(_)
             | Command::Undo(_)
             | Command::Titles
             | Command::Get => &[Operation::Read],
-            Command::Write(_) => &[Operation::Read, Operation::Write],
+            Command::Write(_) | Command::Import(_) => &[Operation::Read, Operation::Write],
             // These check each instance instead.
             Command::Catalog(CatalogView::Summary | CatalogView::Service)
             | Command::Instance(_) => &[],
@@ -184,7 +189,7 @@ impl Developer {
         } else if request.reserved {
             return Err(for_operators("reserved"));
         } else if request.prefix {
-            // The job checks each name under a prefix, and writes only single keys directly.
+            // The job checks each name under a prefix.
             return Ok(());
         }
         let name = unescape(&request.key);

@@ -5,7 +5,7 @@ use meridian_history::{Error, Job, protocol::Line};
 use meridian_runtime::escape;
 
 /// Sends the titles of the folders under the prefix that the caller may list.
-pub(super) async fn titles(job: &Job<'_>, frontend: &dyn Frontend) -> Result<Line, Error> {
+pub(crate) async fn titles(job: &Job<'_>, frontend: &dyn Frontend) -> Result<Line, Error> {
     let mut titles = frontend.titles();
     titles.retain(|(folder, _)| job.selects(folder.as_bytes()));
     let more = titles.len() > job.limit;
@@ -20,7 +20,7 @@ pub(super) async fn titles(job: &Job<'_>, frontend: &dyn Frontend) -> Result<Lin
     Ok(Line::End { more })
 }
 
-pub(super) async fn listeners(job: &Job<'_>, frontend: &dyn Frontend) -> Result<Line, Error> {
+pub(crate) async fn listeners(job: &Job<'_>, frontend: &dyn Frontend) -> Result<Line, Error> {
     let mut listeners = frontend.listeners(&job.selection.name, job.limit + 1);
     let more = listeners.len() > job.limit;
     listeners.truncate(job.limit);

@@ -5,18 +5,17 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use futures_util::{StreamExt, stream};
-use meridian_keyspace::{LeaseId, Revision};
-use meridian_runtime::{escape, unescape};
-
-use crate::{
-    job::Job,
-    past::Stamp,
-    point::format_time,
-    protocol::Line,
-    shared,
-    space::{Error, Item, Ownership},
+use meridian_history::{
+    Error, Item, Job, LockState, Ownership, format_time,
+    protocol::{Holder, Line},
+    recent_stamps,
 };
+use meridian_keyspace::{LeaseId, Revision};
+use meridian_runtime::escape;
 
+use crate::scan;
+
+/// The limit for the keys of one owner, and for the holders of one semaphore.
 const KEYS_SHOWN_MAX: usize = 10;
 
 /// Each owner costs a call to the home.
@@ -38,14 +37,16 @@ struct OwnedKeys {
     count: usize,
 }
 
+#[derive(Default)]
 struct Lock {
-    holder: Contender,
-    waiting: usize,
+    holders: Vec<Contender>,
+    count: usize,
+    waiting: Option<usize>,
 }
 
 struct Contender {
-    position: i64,
-    key: String,
+    state: LockState,
+    name: Vec<u8>,
     owner: String,
     since: Revision,
 }
@@ -56,28 +57,24 @@ pub(crate) async fn list(job: &Job<'_>) -> Result<Line, Error> {
         locks,
         more,
     } = collect(job).await?;
-    let revisions: Vec<_> = locks.values().map(|lock| lock.holder.since).collect();
-    let mut stamps = job.stamps[0].stamps(&revisions).await;
-    let names: Vec<_> = (locks.values().map(|lock| unescape(&lock.holder.key))).collect();
-    let changes = (revisions.iter().zip(&names).zip(&mut stamps))
-        .filter(|((since, _), _)| **since > Revision::ZERO)
-        .map(|((since, name), stamp)| (*since, &name[..], stamp));
-    // Only the replica is asked, as for the stamps.
-    let coverage = job.coverage(job.now, job.now).await;
-    shared::attribute(job, &coverage, changes.collect()).await?;
-    let mut stamps = stamps.into_iter();
-    for (name, Lock { holder, waiting }) in locks {
-        let stamp = match stamps.next() {
-            Some(stamp) if holder.since > Revision::ZERO => stamp,
-            Some(_) | None => Stamp::default(),
-        };
-        let line = Line::Lock {
-            name: escape(&name),
-            key: holder.key,
+    let holders = locks.values().flat_map(|lock| &lock.holders);
+    let changes: Vec<_> = holders
+        .map(|holder| (holder.since, &holder.name[..]))
+        .collect();
+    let mut stamps = recent_stamps(job, &changes).await?.into_iter();
+    for (name, lock) in locks {
+        let holders = lock.holders.into_iter().zip(&mut stamps);
+        let holders = holders.map(|(holder, stamp)| Holder {
+            key: escape(&holder.name),
             owner: holder.owner,
             author: stamp.author.map(|author| author.escaped()),
             time: stamp.time_ms.map(format_time),
-            waiting,
+        });
+        let line = Line::Lock {
+            name: escape(&name),
+            holders: holders.collect(),
+            count: lock.count,
+            waiting: lock.waiting,
         };
         job.send(line).await?;
     }
@@ -109,7 +106,7 @@ async fn collect(job: &Job<'_>) -> Result<Listing, Error> {
     let mut listing = Listing::default();
     let mut add = |name: Vec<u8>, item: Item| {
         if item.is_owned
-            && let Some(mut ownership) = job.space.ownership(&name, &item)
+            && let Some(mut ownership) = job.space.ownership(&name, &item, &job.replica)
         {
             // With only some of a lock's keys, the first one need not be the holder's.
             ownership.lock.take_if(|(lock, _)| !job.selects(lock));
@@ -117,7 +114,7 @@ async fn collect(job: &Job<'_>) -> Result<Listing, Error> {
         }
         ControlFlow::Continue(())
     };
-    job.scan(&mut add).await?;
+    scan::run(job, b"", &mut add).await?;
     Ok(listing)
 }
 
@@ -131,30 +128,13 @@ impl Listing {
         if keys.first.len() < KEYS_SHOWN_MAX {
             keys.first.push(escape(name));
         }
-        if let Some((lock, position)) = ownership.lock {
-            let new = Contender {
-                position,
-                key: escape(name),
+        if let Some((lock, state)) = ownership.lock {
+            self.locks.entry(lock).or_default().add(Contender {
+                state,
+                name: name.to_vec(),
                 owner,
                 since: ownership.since,
-            };
-            match self.locks.get_mut(&lock) {
-                Some(Lock { holder, waiting }) => {
-                    *waiting += 1;
-                    if new.position < holder.position {
-                        *holder = new;
-                    }
-                }
-                None => {
-                    _ = self.locks.insert(
-                        lock,
-                        Lock {
-                            holder: new,
-                            waiting: 0,
-                        },
-                    )
-                }
-            }
+            });
         }
         if self.owners.len() > limit {
             self.owners.pop_last();
@@ -164,6 +144,30 @@ impl Listing {
             self.locks.pop_last();
             self.more = true;
         }
+    }
+}
+
+impl Lock {
+    fn add(&mut self, new: Contender) {
+        if new.state != LockState::Exclusive {
+            self.waiting.get_or_insert(0);
+        }
+        match (new.state, self.holders.first_mut()) {
+            (LockState::Queued(position), Some(holder)) => {
+                if matches!(holder.state, LockState::Queued(first) if position < first) {
+                    *holder = new;
+                }
+            }
+            (LockState::Waiting, _) => {}
+            (LockState::Queued(_) | LockState::Exclusive | LockState::Holding, _) => {
+                self.count += 1;
+                if self.holders.len() < KEYS_SHOWN_MAX {
+                    self.holders.push(new);
+                }
+                return;
+            }
+        }
+        self.waiting = self.waiting.map(|count| count + 1);
     }
 }
 
@@ -184,13 +188,16 @@ mod tests {
             let ownership = Ownership {
                 owner: owner.to_owned(),
                 lease: LeaseId::NONE,
-                lock: Some((lock.into(), position)),
+                lock: Some((lock.into(), LockState::Queued(position))),
                 since: Revision::ZERO,
             };
             listing.add(format!("{lock}/{owner}").as_bytes(), ownership, 1);
         }
         let lock = &listing.locks[&b"x"[..]];
-        assert_eq!((&*lock.holder.key, lock.waiting), ("x/c", 2));
+        assert_eq!(
+            (&*lock.holders[0].name, lock.count, lock.waiting),
+            (&b"x/c"[..], 1, Some(2))
+        );
         assert_eq!(listing.owners["a"].first, ["x/a", "y/a"]);
         assert!(listing.more && listing.owners.len() == 1 && listing.locks.len() == 1);
     }
