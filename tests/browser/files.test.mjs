@@ -44,6 +44,15 @@ test("a Nacos namespace is copied through a file, with its types and without its
   const file = await exportPrefix(page, "staging/");
   await see(page, "#keys-outcome.warning", "Exported 2 keys to nacos-staging.zip, skipped 1");
 
+  const damaged = Buffer.from(file.buffer);
+  damaged[damaged.indexOf("SHOP/payments") + "SHOP/payments".length + 2] ^= 1;
+  await importFile(page, "production/", { ...file, buffer: damaged });
+  await see(page, "#keys-outcome.critical", "SHOP/payments does not match its checksum");
+
+  const withBackslashes = Buffer.from(file.buffer.toString("latin1").replaceAll("SHOP/", "SHOP\\"), "latin1");
+  await importFile(page, "staging/", { ...file, buffer: withBackslashes });
+  await see(page, "#key-content", "0 to create, 0 to replace, 2 equal, 0 skipped");
+
   await importFile(page, "production/", file);
   await see(page, "#key-content", "1 to create, 1 to replace, 0 equal");
   await act(page, "Import only new keys");
@@ -51,4 +60,6 @@ test("a Nacos namespace is copied through a file, with its types and without its
   const { content, type, desc, appName } = JSON.parse(await client.get("production/SHOP/orders", { show: "all" }));
   assert.deepEqual([content, type, desc, appName], ["a: 1\r\nb: 2", "yaml", "Orders", "shop"]);
   assert.equal(await client.get("production/SHOP/payments"), "production");
+  await act(page, "History");
+  await see(page, ".changes", 'yaml, appName "shop", desc "Orders"');
 });

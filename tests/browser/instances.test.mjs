@@ -49,6 +49,7 @@ test("a developer sees only their services, and has buttons only for those that 
     'service_prefix "ns--own--" { policy = "write" }\nservice_prefix "ns--shared--" { policy = "read" }');
   const page = await openLogin(NODE);
   await logIn(page, "Nacos password", secret);
+  await see(page, "#sections", /^Nacos configsServices$/);
   await press(page.locator("#sections"), "Services");
   await see(page, "#keys tbody", /^ns--own--web1 passingns--shared--web1 passing$/);
   await act(page, "ns--shared--web");

@@ -114,10 +114,13 @@ test("a search has pages, survives Back, and exports only what it has found", as
   assert.equal(await button(page, "Next page").count(), 0);
   await search(page, "store/001");
   assert.deepEqual(await readPages(page, "#key-content td:first-child", "Next page"), numbered("store/", 2000).slice(1000));
+  await page.goBack();
+  await see(page, "#key-content td", "store/001600");
   await page.getByLabel("Look in the values too").check();
   assert.deepEqual(await search(page, "NEEDLE"), ["found/by-value"]);
   await act(page, "found/by-value");
   await see(page, "#key-content h3", "Key found/by-value");
+  assert.equal(await page.getByRole("searchbox").inputValue(), "NEEDLE");
   await page.goBack();
   await see(page, "#key-content td", "a needle");
   const [download] = await Promise.all([page.waitForEvent("download"), act(page, "Export")]);
@@ -185,6 +188,12 @@ test("a semaphore lists its holders and counts its waiters, and a lock does not 
   await rows.first().waitFor();
   const describe = (row) => [row.cells[0].textContent, row.cells[1].querySelectorAll("a").length, row.cells[3].textContent];
   assert.deepEqual(await Promise.all((await rows.all()).map((row) => row.evaluate(describe))), [["locks/pool/", 2, "3"], ["locks/single/.lock", 1, "unknown"]]);
+
+  // Without the list of holders, each of them would lose its slot.
+  await page.getByLabel("Prefix").fill("locks/pool/");
+  await act(page, "History");
+  await page.getByRole("button", { name: "Return to before" }).last().click();
+  await see(page, "#key-content", "0 to put, 0 to delete, 6 skipped");
 });
 
 test("an undo offers the option that its message names", async () => {
@@ -214,6 +223,8 @@ test("a damaged file, a proxy and a lost connection each get a message that name
   }
   await importFile(page, "", fileOf(`\ufeff${valid}\r\n`));
   await see(page, "#key-content", "1 to create");
+  await importFile(page, "", fileOf(valid.replace("files/key", "/leading/slash")));
+  await see(page, "#key-content", "0 to create, 0 to replace, 0 equal, 1 skipped");
   await press(page.locator("#sections"), "Nacos configs");
   await see(page, "#sections [aria-current=true]", "Nacos configs");
   await importFile(page, "public/", fileOf(valid));
@@ -230,7 +241,7 @@ test("a damaged file, a proxy and a lost connection each get a message that name
   }
 });
 
-test("a login that has ended leads to the form, and the edit is kept", async () => {
+test("a login that has ended leads to the form, and the edit is kept for those who may read its key", async () => {
   await client.put("team/key", "old");
   const secret = await client.addToken("team", 'key_prefix "team/" { policy = "write" }');
   const page = await openLogin(NODE);
@@ -238,10 +249,23 @@ test("a login that has ended leads to the form, and the edit is kept", async () 
   await descend(page, "team/", "key");
   await act(page, "Edit");
   await review(page, "new");
-  const { AccessorID } = JSON.parse(await client.send("GET", "acl/tokens")).find(({ Policies }) => Policies?.[0].Name === "team");
-  await client.send("DELETE", `acl/token/${AccessorID}`);
+  const revoke = async (policy) => {
+    const { AccessorID } = JSON.parse(await client.send("GET", "acl/tokens")).find(({ Policies }) => Policies?.[0].Name === policy);
+    await client.send("DELETE", `acl/token/${AccessorID}`);
+  };
+  await revoke("team");
   await act(page, "Save");
   await see(page, "#login-error", "no longer accepts your login");
+
+  await logIn(page, "Consul token", await client.addToken("stranger", 'key_prefix "other/" { policy = "write" }'));
+  await press(page.locator("#sections"), "Consul keys");
+  await act(page, "Continue");
+  await see(page, "#keys-outcome.critical", "permission denied");
+  assert.doesNotMatch(await page.innerText("#key-content"), /team/);
+  await revoke("stranger");
+  await act(page, "Browse");
+  await see(page, "#sign-in:visible", "no longer accepts your login");
+
   await page.getByLabel("Kind of login").selectOption("operator");
   await page.locator("#token").focus();
   await enter(page, "Operator token", token);

@@ -7,6 +7,8 @@ import { runInThisContext } from "node:vm";
 import * as consul from "../../gateway/consul/page/files.mjs";
 import * as nacos from "../../gateway/nacos/page/files.mjs";
 
+const BYTES_MAX = 1 << 20;
+
 // The libraries add themselves to the global object under its name in a browser.
 globalThis.self = globalThis;
 for (const file of ["vendor/diff.min.js", "vendor/fflate.js", "vendor/js-yaml.umd.min.js", "text.js"]) {
@@ -93,9 +95,9 @@ test("a file of consul kv export is read and written again without a change", ()
 });
 
 test("a ZIP file of Nacos keeps descriptions, applications and tags, in both layouts", () => {
-  const descriptionsIn = (bytes) => nacos.read(bytes, "dev/").entries.map(({ descriptions }) => descriptions);
+  const descriptionsIn = (bytes) => nacos.read(bytes, "dev/", BYTES_MAX).entries.map(({ descriptions }) => descriptions);
   const descriptions = { appName: "shop", configTags: "a,b", desc: "Preise: 1.10\nin €" };
-  const exported = nacos.write([{ name: "dev/SHOP/a.b.yaml", bytes: bytesOf("a: 1"), attribute: "yaml", descriptions }], "dev/");
+  const exported = nacos.write([{ name: "dev/SHOP/a.b.yaml", bytes: bytesOf("a: 1"), attribute: "yaml", descriptions }], BYTES_MAX);
   assert.deepEqual(descriptionsIn(exported.bytes), [descriptions]);
   const older = { "SHOP/a.b.yaml": bytesOf("a: 1"), "SHOP/c": bytesOf("x"), ".meta.yml": bytesOf("SHOP.a.b~yaml.app=shop\r\n") };
   assert.deepEqual(descriptionsIn(fflate.zipSync(older)), [{ appName: "shop" }, {}]);
@@ -104,15 +106,21 @@ test("a ZIP file of Nacos keeps descriptions, applications and tags, in both lay
 test("a ZIP file of Nacos is read into a namespace, and written in the same layout", () => {
   const metadata = "metadata:\n- appName: ''\n  dataId: 1.10\n  desc: null\n  group: SHOP\n  type: yaml\n";
   const files = { "SHOP/": bytesOf(""), "SHOP/1.10": bytesOf("a: 1"), "SHOP/untyped": bytesOf("x"), "a/b/c": bytesOf("x"), ".metadata.yml": bytesOf(metadata) };
-  const { entries, skipped } = nacos.read(fflate.zipSync(files), "dev/ignored");
+  const { entries, skipped } = nacos.read(fflate.zipSync(files), "dev/ignored", BYTES_MAX);
   assert.deepEqual(entries.map(({ name, attribute }) => [name, attribute]), [["dev/SHOP/1.10", "yaml"], ["dev/SHOP/untyped", null]]);
   assert.deepEqual(skipped.map(({ name }) => name), ["a/b/c"]);
 
   const unfit = ["dev/SHOP/1.10@beta", "dev/../.profile", "dev/./x", "dev/SHOP/.."].map((name) => ({ ...entries[0], name }));
-  const exported = nacos.write([entries[0], ...unfit], "dev/");
+  const exported = nacos.write([entries[0], ...unfit], BYTES_MAX);
   assert.equal(exported.skipped.length, unfit.length);
   const written = fflate.unzipSync(exported.bytes);
   assert.deepEqual(Object.keys(written), ["SHOP/1.10", ".metadata.yml"]);
   assert.deepEqual(jsyaml.load(Buffer.from(written[".metadata.yml"]).toString()), { metadata: [{ dataId: "1.10", group: "SHOP", type: "yaml" }] });
-  assert.throws(() => nacos.write(entries, ""), /one namespace/);
+  assert.throws(() => nacos.write([...entries, { ...entries[0], name: "prod/SHOP/a" }], BYTES_MAX), /one namespace/);
+
+  // An export is refused exactly if its import would be.
+  const unpackedBytes = Object.values(written).reduce((sum, { length }) => sum + length, 0);
+  assert.equal(nacos.read(nacos.write([entries[0]], unpackedBytes).bytes, "dev/", unpackedBytes).entries.length, 1);
+  assert.throws(() => nacos.write([entries[0]], unpackedBytes - 1), /would unpack/);
+  assert.throws(() => nacos.read(exported.bytes, "dev/", unpackedBytes - 1), /unpacks/);
 });

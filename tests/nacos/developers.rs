@@ -141,7 +141,18 @@ impl Developer {
 
         let missing = format!("{foreign}-missing");
         let read = json!({"read": [own, shared, foreign]});
-        same("a comparison", self.names(read).await?, [own, shared])?;
+        let lines = self.send(json!({"prefix": true, "command": read})).await?;
+        same(
+            "a comparison",
+            Vec::from_iter(lines.iter().map(|line| json!([line["line"], line["key"]]))),
+            vec![
+                json!(["entry", own]),
+                json!(["entry", shared]),
+                json!(["skipped", shared]),
+                json!(["skipped", foreign]),
+                json!(["end", null]),
+            ],
+        )?;
         let current = self.send(json!({"key": shared, "command": "get"})).await?;
         ensure!(current[0]["is_deletable"] == false, "{current:?}");
         let writes = [

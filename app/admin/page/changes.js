@@ -75,8 +75,10 @@ function pointOf(typed) {
   const [, day, hour, rest] = typed.trim().match(/^(?:(\d{4}-\d\d-\d\d)[ T])?(\d\d?)(:\d\d(?::\d\d)?)$/) ?? [];
   if (!hour) return typed;
   // The Swedish form of a date is that of ISO 8601.
-  const time = new Date(`${day ?? new Date().toLocaleDateString("sv")}T${hour.padStart(2, "0")}${rest}`);
-  return Number.isNaN(time.getTime()) ? typed : time.toISOString();
+  const wanted = day ?? new Date().toLocaleDateString("sv");
+  const time = new Date(`${wanted}T${hour.padStart(2, "0")}${rest}`);
+  // A browser takes February 30 for a day in March.
+  return time.toLocaleDateString("sv") === wanted ? time.toISOString() : typed;
 }
 
 /**

@@ -7,12 +7,13 @@ const OPERATOR = "operator";
 /** A developer's kind of `names`, and the `fields` that each request carries. It is null for everyone else. */
 let developer = null;
 
-/** Returns the kinds of names that the user may open. The protocols that have tokens share them. */
+/** Returns the kinds of names that the user may open. */
 function sections() {
   const all = [...protocols.keys()];
   if (!developer) return all;
   if (developer.names === ETCD) return [ETCD];
-  return [developer.names, ...all.filter((names) => names !== ETCD && names !== developer.names && protocols.get(names).login), SERVICES];
+  const others = all.filter((names) => names !== ETCD && names !== developer.names && protocols.get(names).login);
+  return [developer.names, ...(protocols.get(developer.names).is_login_shared ? others : []), SERVICES];
 }
 
 const keysPath = () => (developer ? "developer/keys" : "keys");
@@ -50,6 +51,8 @@ function endLogin() {
   session.operator = false;
   developer = tree = null;
   view = { ...view };
+  if (draft) draft.isOfFormerLogin = true;
+  $("etcd-password").value = $("etcd-user").value = "";
   ["key-content", "tree"].forEach((id) => $(id).replaceChildren());
   showPage();
   fill($("login-error"), "The node no longer accepts your login. Log in again.");

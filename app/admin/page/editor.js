@@ -11,6 +11,7 @@ const CHECK_DELAY_MS = 200;
  *
  * `current` is what the node has sent for the key, or nothing for a new one. `opened` is from `openContent`, `text` is
  * in the editor, and `syntax` is set once it is known. `isSyntaxChosen` says that a person has selected it.
+ * With `isOfFormerLogin`, the present login must show that it may read the key before it sees the draft.
  */
 let draft = null;
 
@@ -114,12 +115,15 @@ function discardDraft() {
 /** Offers a draft that another view has replaced. */
 function draftReminder(discard = discardDraft) {
   if (!hasUnsavedText()) return null;
-  const resume = () => {
-    history.pushState(null, "", fragment("key", draft.key, draft.names));
+  const resume = async () => {
+    const { names, key, isOfFormerLogin } = draft;
+    if (isOfFormerLogin && !(await askKeys(viewOf(names, "key", key)))) return;
+    draft.isOfFormerLogin = false;
+    history.pushState(null, "", fragment("key", key, names));
     showEditor();
   };
   return h("div.row.reminder",
-    h("span.status.warning", "Your changes of ", h("code", draft.key), " are not written yet."),
+    h("span.status.warning", draft.isOfFormerLogin ? "Changes from before this login" : ["Your changes of ", h("code", draft.key)], " are not written yet."),
     link("Continue", resume), link("Discard", discard));
 }
 
@@ -195,6 +199,7 @@ function reviewChange(current, content) {
   showContent(h("h3", `${verb} `, h("code", view.key)),
     current?.value.label && !type && h("p.muted", content ? `It keeps: ${current.value.label}.`
       : `It has: ${current.value.label}. An undo cannot bring back a lock, or a lease that has ended.`),
+    !current && view.key.includes("\\") && h("p.status.warning", withCode("In a name, `\\xNN` stands for a byte. Write a backslash as `\\\\`. Clients will see "), h("code", nameOf(view.key))),
     type && h("p.muted", `Its type will be ${type}.`),
     !current && creationNote && h("p.muted", creationNote),
     difference(textOf(current?.content ? current : current?.value), content?.text),

@@ -66,7 +66,10 @@ async function readFile(format, file, prefix) {
     const key = escapeName(entry.name.toWellFormed());
     if (!key) skipped.push({ key, reason: "its name is empty" });
     else if (entry.bytes.length > VALUE_BYTES_MAX) skipped.push({ key, reason: "it is too large for this page; use a client" });
-    else entries.set(key, entry);
+    else {
+      if (entries.has(key)) skipped.push({ key, reason: "a later entry has the same name, and takes its place" });
+      entries.set(key, entry);
+    }
   }
   return { entries, skipped };
 }
@@ -89,15 +92,21 @@ async function planImport(format, asked, file) {
   /** @type {PlannedWrite[]} */
   const writes = [];
   let compared = 0;
+  let equal = 0;
   for (const batch of batchesOf([...entries.keys()])) {
-    const { entry } = await sendKeys({ names: asked.names, key: folder, prefix: true, values: true, command: { read: batch } });
+    const { entry, skipped: unwritable } = await sendKeys({ names: asked.names, key: folder, prefix: true, values: true, command: { read: batch } });
     if (view !== asked) return;
     /** @type {Map<string, StoredEntry>} */
     const current = new Map(entry.map((/** @type {StoredEntry} */ stored) => [nameOf(stored.key), stored]));
+    /** @type {Map<string, Skipped>} */
+    const refusals = new Map(unwritable.map((/** @type {Skipped} */ refusal) => [nameOf(refusal.key), refusal]));
     for (const key of batch) {
       const { name, bytes, attribute, descriptions } = /** @type {FileEntry} */ (entries.get(key));
       const write = { key, content: bytesToContent(bytes), attribute, descriptions, before: current.get(name) };
-      if (changesSomething(write)) writes.push(write);
+      const refusal = refusals.get(name);
+      if (!changesSomething(write)) equal++;
+      else if (refusal) skipped.push(refusal);
+      else writes.push(write);
     }
     compared += batch.length;
     showKeysOutcome("notice", `Compared ${compared} of ${entries.size} keys…`);
@@ -107,7 +116,7 @@ async function planImport(format, asked, file) {
   const invalid = writes.map((write) => ({ key: write.key, problem: importProblem(write) })).filter(({ problem }) => problem);
   showKeysOutcome("ok", "");
   showContent(h("h3", "Import ", h("code", file.name)),
-    h("div.row", h("strong", `${creations.length} to create, ${replaced} to replace, ${entries.size - writes.length} equal.`),
+    h("div.row", h("strong", `${creations.length} to create, ${replaced} to replace, ${equal} equal, ${skipped.length} skipped.`),
       writes.length > 0 && confirmButton("Import all", () => applyImport(writes, folder)),
       creations.length > 0 && replaced > 0 && confirmButton("Import only new keys", () => applyImport(creations, folder), "")),
     invalid.length > 0 && growingList(invalid, PAGE_ROWS, (/** @type {typeof invalid} */ rows) =>

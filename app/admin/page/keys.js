@@ -25,6 +25,9 @@ let view = null;
 /** How to present the names of each protocol that the node serves, and those of the catalog. */
 const protocols = new Map();
 
+/** A command can be a string, which has a method of this name. */
+const isSearch = ({ command }) => Object.hasOwn(command, "search");
+
 const rootOf = (names) => protocols.get(names)?.root ?? "";
 
 // Requests
@@ -155,7 +158,7 @@ const parentOf = (key) => key.slice(0, key.slice(0, -1).lastIndexOf("/") + 1);
 
 function openView(kind, key, extra = {}) {
   // Unlike a URL, the state of an entry cannot come from someone else, so it may ask for values.
-  history.pushState(kind === "search" ? extra : null, "", fragment(kind, key));
+  history.pushState(kind === "key" ? null : extra, "", fragment(kind, key));
   return showKeys({ ...viewOf(view.names, kind, key), ...extra });
 }
 
@@ -176,7 +179,7 @@ function selectView(next) {
   if (next.names !== view?.names) fill($("datacenter"));
   view = { values: false, ...next };
   const { names, key, command, values } = view;
-  if (command.search) [$("search-text").value, $("search-values").checked] = [command.search.text, values];
+  if (isSearch(view)) [$("search-text").value, $("search-values").checked] = [command.search.text, values];
   document.title = `${key || protocols.get(names)?.label || "Data"} · Meridian`;
   fill($("sections"), sections().map((section) => h("a",
     { href: fragment(listKind(section), rootOf(section), section), "aria-current": section === names }, protocols.get(section).label)));
@@ -222,7 +225,7 @@ async function showKeys(next) {
 
 function listing({ key: entries, last }) {
   const rows = entries.map(({ key, count, at_least, value }) => [viewLink(value ? "key" : "list", key), value ? valueCell(value) : h("small.muted", `${count}${at_least ? "+" : ""} below`)]);
-  const nextPage = () => showKeys({ ...view, command: { list: { after: entries.at(-1).key } } });
+  const nextPage = () => openView("list", view.key, { values: view.values, command: { list: { after: entries.at(-1).key } } });
   return ["Keys ",
     rows.length ? table(["Name", "Value"], rows) : h("p", "There are none. The history shows deleted ones."),
     h("div.row", view.key !== rootOf(view.names) && viewLink("list", parentOf(view.key), "Up"), last.more && link("Next page", nextPage))];
@@ -231,7 +234,7 @@ function listing({ key: entries, last }) {
 function searchResults({ key: entries, last }) {
   const { text } = view.command.search;
   const rows = entries.map(({ key, value }) => [viewLink("key", key), valueCell(value, text)]);
-  const nextPage = () => showKeys({ ...view, command: { search: { text, after: entries.at(-1).key } } });
+  const nextPage = () => openView("search", text, { values: view.values, command: { search: { text, after: entries.at(-1).key } } });
   return ["Search for ",
     rows.length ? table(["Name", "Value"], rows) : h("p", view.values ? "No name and no value contains this text." : "No name contains this text."),
     h("div.row", last.more && link("Next page", nextPage), !rows.length && !view.values && link("Search the values", () => openView("search", text, { values: true })))];
@@ -274,6 +277,8 @@ $("key-new").onclick = () => {
 };
 // A link to the current URL causes no event, although a plan or an editor may have replaced its view.
 $("data").onclick = ({ target }) => {
-  if (target.closest("a")?.hash === location.hash) followUrl();
+  if (target.closest("a")?.hash !== location.hash) return;
+  history.replaceState(null, "");
+  followUrl();
 };
 addEventListener("popstate", followUrl);

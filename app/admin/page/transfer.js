@@ -24,7 +24,7 @@ const withKeys = (skipped) => skipped.map(({ name, reason }) => ({ key: escapeNa
 /** Runs an export or an import for the prefix in the form, or for the search that is shown. Shows its error. */
 async function transfer(work) {
   const prefix = $("key-prefix").value;
-  selectView(view.command.search && prefix === view.key ? view : viewOf(view.names, "list", prefix));
+  selectView(isSearch(view) && prefix === view.key ? view : viewOf(view.names, "list", prefix));
   const asked = view;
   $("key-content").replaceChildren();
   showKeysOutcome("notice", "Working…");

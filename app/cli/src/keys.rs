@@ -153,9 +153,11 @@ impl Target {
             ..request.clone()
         };
         let mut revision = None;
+        let mut notes = String::new();
         let mut each = |text: &str| {
             match parse_line(text)? {
                 Line::Change(change) => revision = change.write_name(),
+                Line::Note { text } => notes += &format!("{text} "),
                 Line::Failed { why, .. } => bail!("{why}"),
                 _ => {}
             }
@@ -163,7 +165,7 @@ impl Target {
         };
         client::post(&self.admin, PATH, serde_json::to_vec(&request)?, &mut each).await?;
         revision.context(format!(
-            "--revision last: the history has no change of these keys. See `{}`",
+            "--revision last: the history has no change of these keys. {notes}See `{}`",
             Advice::History
         ))
     }
@@ -230,7 +232,11 @@ pub(crate) async fn history(
         count: None,
     }))?;
     if target.send(&request).await?.1 == 0 {
-        show_note("No changes found.");
+        show_note(if request.prefix {
+            "No changes found."
+        } else {
+            "No changes found. For the keys that start with this name, add --prefix."
+        });
     }
     Ok(Exit::Success)
 }

@@ -12,6 +12,8 @@ use meridian_runtime::{escape, unescape};
 /// The most keys that one request can name.
 const NAMES_MAX: usize = 1000;
 
+const UNREADABLE: &str = "this login has no permission to read it";
+
 /// What becomes of a write.
 enum Decision {
     Make(Box<Edit>),
@@ -32,7 +34,11 @@ pub(crate) async fn get(job: &Job<'_>) -> Result<Line, Error> {
             version: version(&item),
             value: job.value(&item),
             content: content(job, &item),
-            read_only: why_read_only(job, item),
+            read_only: if item.value.len() > SHOWN_BYTES_MAX {
+                Some(too_large())
+            } else {
+                why_unwritable(job, name, Some(item))
+            },
             is_deletable: job.refusal(&deletion).is_none(),
         };
         job.send(line).await?;
@@ -40,11 +46,19 @@ pub(crate) async fn get(job: &Job<'_>) -> Result<Line, Error> {
     Ok(Line::End { more: false })
 }
 
-/// Sends those of `keys` that exist.
+/// Sends those of `keys` that exist, and lists as skipped those that an import could not write.
 pub(crate) async fn read(job: &Job<'_>, keys: &[String]) -> Result<Line, Error> {
     let names = names_of(keys.iter())?;
-    for (name, item) in current(job, &names).await? {
-        job.send(entry_line(job, &name, &item)).await?;
+    let mut present = current(job, &names).await?;
+    for name in names {
+        let item = present.remove(&name);
+        if let Some(item) = &item {
+            job.send(entry_line(job, &name, item)).await?;
+        }
+        if let Some(reason) = why_unwritable(job, &name, item) {
+            let key = escape(&name);
+            job.send(Line::Skipped { key, reason }).await?;
+        }
     }
     Ok(Line::End { more: false })
 }
@@ -76,7 +90,7 @@ pub(crate) async fn import(job: &Job<'_>, writes: &[(String, Write)]) -> Result<
             decide(job, &name, present.remove(&name), request)
                 .unwrap_or_else(|error| Decision::Skip(error.to_string()))
         } else {
-            Decision::Skip("this login has no permission to read it".to_owned())
+            Decision::Skip(UNREADABLE.to_owned())
         };
         (name, decision)
     });
@@ -162,23 +176,23 @@ async fn carry_out(job: &Job<'_>, decisions: Vec<(Vec<u8>, Decision)>) -> Result
     Ok(done)
 }
 
-/// Returns why a write of a new value would be refused, so that nobody edits the key in vain.
-fn why_read_only(job: &Job<'_>, item: Item) -> Option<String> {
-    if item.value.len() > SHOWN_BYTES_MAX {
-        return Some(too_large());
+/// Returns why a write of any value would be refused, so that nobody prepares one in vain.
+fn why_unwritable(job: &Job<'_>, name: &[u8], before: Option<Item>) -> Option<String> {
+    if !job.selects(name) {
+        return Some(UNREADABLE.to_owned());
     }
-    let name = job.selection.name.clone();
     let any_value = Bytes::from_static(b"value");
-    let after = match job.space.with_value(&name, Some(&item), any_value) {
-        Ok(after) => after,
+    let after = match job.space.with_value(name, before.as_ref(), any_value) {
+        Ok(after) => Some(after),
         Err(error) => return Some(error.to_string()),
     };
-    let edit = Edit {
+    let name = name.to_vec();
+    job.refusal(&Edit {
         name,
-        before: Some(item),
-        after: Some(after),
-    };
-    job.refusal(&edit).map(str::to_owned)
+        before,
+        after,
+    })
+    .map(str::to_owned)
 }
 
 fn too_large() -> String {

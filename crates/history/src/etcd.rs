@@ -53,7 +53,15 @@ impl Past for EtcdPast {
             .cluster
             .compacted_revision_by(&self.key)
             .await
-            .map_err(unavailable)?;
+            .map_err(|error| {
+                if error.is_auth_required() {
+                    unavailable(format!(
+                        "{error}. Act as an etcd user who may read these keys"
+                    ))
+                } else {
+                    unavailable(error)
+                }
+            })?;
         Ok(vec![Reach {
             first: compacted.max(Revision::new(1)),
             last: self.now,

@@ -114,6 +114,8 @@ pub struct Presentation {
     pub creation_note: Option<&'static str>,
     /// What its clients call the secret with which a developer logs in, if they can.
     pub login: Option<&'static str>,
+    /// Whether that secret can have rights to the names of the other protocols with a login too.
+    pub is_login_shared: bool,
     /// Whether [`Command::Titles`] can have a result.
     pub has_titles: bool,
     /// Whether [`Command::Listeners`] can have a result.
@@ -164,7 +166,7 @@ pub enum Command {
         #[serde(default)]
         in_values: bool,
     },
-    /// Like [`Command::Export`], for those of these keys under the prefix that exist.
+    /// Like [`Command::Export`], for those of these keys under the prefix that exist. It also says which cannot be written.
     Read(Vec<String>),
     /// Makes a write for each of these keys under the prefix. One that is refused is skipped.
     Import(Vec<(String, Write)>),

@@ -68,16 +68,15 @@ pub async fn undo(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
         with_last_rules =
             keep_last_rules(job, edits, &ranges, (oldest, at), request.leased).await?;
     }
-    let mut edits = Vec::new();
-    let mut skipped = Vec::new();
-    let mut hasher = DefaultHasher::new();
-    let mut kept_rules = 0;
     let access_option = job.interface.access_option();
     let owned = format!(
         "has a lease or a lock; see {}",
         job.interface.leased_option()
     );
     let only_rules = format!("only its access rules differ; see {access_option}");
+    let mut allowed = Vec::new();
+    let mut skipped = Vec::new();
+    let mut needed_parents = Names::new();
     for (mut edit, reason) in difference {
         // Earlier rules may let in whom the operator has locked out since.
         let keeps_rules = !request.access && job.space.keep_access(&mut edit)
@@ -94,18 +93,31 @@ pub async fn undo(job: &Job<'_>, request: &Undo) -> Result<Line, Error> {
             .or(is_owned.then_some(&owned))
             .or(is_only_rules.then_some(&only_rules))
         {
-            Some(reason) => skipped.push((edit.name, reason.to_owned())),
-            None => {
-                (
-                    &edit.name,
-                    version(edit.before.as_ref()),
-                    content(edit.after.as_ref()),
-                )
-                    .hash(&mut hasher);
-                kept_rules += usize::from(keeps_rules);
-                edits.push(edit);
+            Some(reason) => {
+                if job.space.tree().is_some() && edit.before.is_some() {
+                    needed_parents.extend(ancestors(&edit.name));
+                }
+                skipped.push((edit.name, reason.to_owned()));
             }
+            None => allowed.push((edit, keeps_rules)),
         }
+    }
+    let mut edits = Vec::new();
+    let mut hasher = DefaultHasher::new();
+    let mut kept_rules = 0;
+    for (edit, keeps_rules) in allowed {
+        if edit.after.is_none() && needed_parents.contains(&edit.name) {
+            skipped.push((edit.name, "has a descendant that is skipped".to_owned()));
+            continue;
+        }
+        (
+            &edit.name,
+            version(edit.before.as_ref()),
+            content(edit.after.as_ref()),
+        )
+            .hash(&mut hasher);
+        kept_rules += usize::from(keeps_rules);
+        edits.push(edit);
     }
     let plan = Plan {
         at: at.get(),
@@ -492,6 +504,12 @@ async fn send_skipped(job: &Job<'_>, skipped: &[(Vec<u8>, String)]) -> Result<()
         .await?;
     }
     Ok(())
+}
+
+/// Returns the paths above a path.
+fn ancestors(path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let slashes = (0..path.len()).filter(|index| path[*index] == b'/');
+    slashes.map(|end| path[..end].to_vec())
 }
 
 fn check_past(revision: Revision, now: Revision) -> Result<(), Error> {

@@ -109,6 +109,7 @@ impl Protocol for Consul {
             help: "Use the names of Consul's KV store",
             has_datacenters: true,
             login: Some("Consul token"),
+            is_login_shared: true,
             file_format: Some(FileFormat {
                 extension: "json",
                 module: include_str!("../page/files.mjs"),

@@ -15,6 +15,9 @@ use crate::{
     records::Records,
 };
 
+/// The key in a semaphore's folder that lists its holders.
+const SEMAPHORE_KEY: &str = ".lock";
+
 /// The KV entries that one datacenter sees.
 pub(crate) struct ConsulKeys<'a> {
     pub(crate) layout: KvLayout,
@@ -32,16 +35,14 @@ impl ConsulKeys<'_> {
         replica: &SharedKeyspace,
     ) -> Option<(Vec<u8>, LockState)> {
         let folder = str::from_utf8(name).ok()?.strip_suffix(session)?;
-        let key = KeyRange::single(&self.layout.key(&format!("{folder}.lock")));
+        let key = KeyRange::single(&self.layout.key(&format!("{folder}{SEMAPHORE_KEY}")));
         let mut found = None;
         let query = RangeQuery::of(key.span());
         let read =
             replica.read(|keys| keys.range(&query, &mut |record| found = Some(record.clone())));
         read.ok()?;
-        let lock: Value =
-            serde_json::from_slice(Entry::decode(found?.fields().value).value).ok()?;
         // Consul's Go client writes an object, and its guide a list.
-        let is_holder = match lock.get("Holders")? {
+        let is_holder = match holders_in(Entry::decode(found?.fields().value).value)? {
             Value::Array(holders) => holders.iter().any(|holder| holder == session),
             holders => holders.get(session).is_some(),
         };
@@ -79,7 +80,10 @@ impl Space for ConsulKeys<'_> {
             value,
             ..
         } = Entry::decode(&item.value);
+        // No session has acquired this key, but its holders lose their slots if it changes.
+        let is_semaphore = name.ends_with(SEMAPHORE_KEY) && holders_in(value).is_some();
         let labels = [
+            is_semaphore.then(|| "semaphore".to_owned()),
             (flags != 0).then(|| format!("flags {flags}")),
             (!session.is_empty()).then(|| "locked".to_owned()),
             item.is_owned.then(|| item.label.clone()),
@@ -88,7 +92,7 @@ impl Space for ConsulKeys<'_> {
             value: item.value.slice(item.value.len() - value.len()..),
             attributes: flags.to_be_bytes().to_vec().into(),
             label: labels.into_iter().flatten().collect::<Vec<_>>().join(", "),
-            is_owned: item.is_owned || !session.is_empty(),
+            is_owned: item.is_owned || !session.is_empty() || is_semaphore,
             stored: item.value.clone(),
             ..item.clone()
         };
@@ -192,4 +196,10 @@ impl Space for ConsulKeys<'_> {
         };
         write_guarded(cluster, edits, &target).await
     }
+}
+
+/// Returns the holders in the value of a [`SEMAPHORE_KEY`].
+fn holders_in(value: &[u8]) -> Option<Value> {
+    let mut lock: Value = serde_json::from_slice(value).ok()?;
+    Some(lock.get_mut("Holders")?.take())
 }

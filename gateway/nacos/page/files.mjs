@@ -10,6 +10,9 @@ const DESCRIPTIONS = ["appName", "configTags", "desc"];
 /** A ZIP file without the extensions for 64 bits counts its files in 16 bits. One of them is the metadata. */
 const CONFIGS_MAX = 65_533;
 
+/** Starts the last record of a ZIP file. */
+const END_SIGNATURE = 0x06054b50;
+
 /** What macOS adds to a folder that it packs. */
 const LITTER = /^__MACOSX\/|(^|\/)\.DS_Store$/;
 
@@ -47,6 +50,32 @@ export function write(entries, bytesMax) {
 }
 
 /**
+ * Returns the CRC-32 of each entry in the central directory. The library neither checks nor reports them.
+ * @param {Uint8Array} bytes
+ * @param {number} count
+ * @returns {number[]}
+ */
+function storedChecksums(bytes, count) {
+  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
+  const [short, long] = [(offset) => view.getUint16(offset, true), (offset) => view.getUint32(offset, true)];
+  let end = bytes.length - 22;
+  while (long(end) !== END_SIGNATURE) end--;
+  // With the extensions for 64 bits, another record has the directory's position.
+  let position = long(end + 16) === 0xffffffff ? long(long(end - 12) + 48) : long(end + 16);
+  return Array.from({ length: count }, () => {
+    const checksum = long(position + 16);
+    position += 46 + short(position + 28) + short(position + 30) + short(position + 32);
+    return checksum;
+  });
+}
+
+/**
+ * A gzip file ends with the CRC-32 of its contents and their length.
+ * @type {(content: Uint8Array) => number}
+ */
+const checksumOf = (content) => new DataView(fflate.gzipSync(content, { level: 0 }).slice(-8).buffer).getUint32(0, true);
+
+/**
  * A small ZIP file can unpack to more than the browser's memory.
  * @param {Uint8Array} bytes
  * @param {number} bytesMax
@@ -54,17 +83,25 @@ export function write(entries, bytesMax) {
  */
 function unpack(bytes, bytesMax) {
   let unpackedBytes = 0;
+  const names = [];
   const filter = ({ name, size, originalSize, compression }) => {
+    names.push(name);
     unpackedBytes += compression === 0 ? size : originalSize;
-    return unpackedBytes <= bytesMax && !name.endsWith("/") && !LITTER.test(name);
+    return unpackedBytes <= bytesMax && !/[/\\]$/.test(name) && !LITTER.test(name);
   };
-  let files;
+  let packed;
+  let checksums;
   try {
-    files = fflate.unzipSync(bytes, { filter });
+    packed = fflate.unzipSync(bytes, { filter });
+    checksums = new Map(storedChecksums(bytes, names.length).map((checksum, index) => [names[index], checksum]));
   } catch {
     throw new Error("The file is not a ZIP file, or it is incomplete. Use a file that Nacos or this page has exported.");
   }
   if (unpackedBytes > bytesMax) throw new Error(`The file unpacks to more than ${bytesMax >> 20} MiB. Split it.`);
+  const damaged = Object.keys(packed).find((name) => checksumOf(packed[name]) !== checksums.get(name));
+  if (damaged) throw new Error(`The file is damaged: ${damaged} does not match its checksum. Copy or export it again.`);
+  // Windows PowerShell packs paths with backslashes.
+  const files = Object.fromEntries(Object.entries(packed).map(([name, content]) => [name.replaceAll("\\", "/"), content]));
   if (!files[METADATA] && Object.keys(files).some((path) => path.endsWith(`/${METADATA}`))) {
     throw new Error(`The file has ${METADATA} in a folder. Pack the contents of that folder, and not the folder itself.`);
   }

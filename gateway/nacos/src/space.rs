@@ -33,11 +33,17 @@ impl Space for Configs {
     fn item(&self, record: &Record) -> Option<(Vec<u8>, Item)> {
         let name = record.key().strip_prefix(CONFIGS.as_bytes())?;
         let config = Config::of(record);
+        let attributes = &config.header.attributes;
+        let mut label = config.kind().to_owned();
+        if !attributes.beta_ips.is_empty() {
+            label += &format!(", for {}", attributes.beta_ips.escape_debug());
+        }
+        // An undo restores these, so its plan must show them.
+        for (field, text) in &attributes.descriptions {
+            label += &format!(", {field} \"{text}\"");
+        }
         let item = Item {
-            label: match config.header.attributes.beta_ips.as_str() {
-                "" => config.kind().to_owned(),
-                addresses => format!("{}, for {}", config.kind(), addresses.escape_debug()),
-            },
+            label,
             attributes: to_json(&config.header.attributes).into(),
             value: config.content,
             stored: Item::of(record).value,
@@ -54,7 +60,7 @@ impl Space for Configs {
         let refuse = |text: &str| Err(Error::Other(text.to_owned()));
         let Some((name, variant)) = ConfigName::parse(name) else {
             return refuse(
-                "the name must be NAMESPACE/GROUP/DATAID, such as public/DEFAULT_GROUP/app.yaml",
+                "the name must be NAMESPACE/GROUP/DATAID, such as public/DEFAULT_GROUP/app.yaml, and its parts may have only letters, digits and _-:.",
             );
         };
         if is_encrypted(&name, before) {

@@ -4,7 +4,8 @@ use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use meridian_history::{
-    Author, Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree, TreeEntry, Written,
+    Author, CHANGED_MEANWHILE, Decoder, Edit, Error, Item, Ownership, Selection, Space, Tree,
+    TreeEntry, Written,
 };
 use meridian_home::cluster::{Cluster, Guard, WriteOp};
 use meridian_keyspace::{KeyRange, LeaseId, Record, Revision, SharedKeyspace, prefix_end};
@@ -14,7 +15,7 @@ use crate::{
     frontend::Frontend,
     history::{NodeChange, PastNode, PastTree, restore},
     locks,
-    node::{descendants_prefix, validate_path},
+    node::{descendants_prefix, parent_of, validate_path},
 };
 
 /// The nodes of the ZooKeeper tree.
@@ -179,15 +180,30 @@ impl Space for Znodes {
         let (done, revisions) = restore(&self.frontend.writer, &changes, &self.author)
             .await
             .map_err(Error::Other)?;
-        let reason = "changed meanwhile, or its parent is missing, or it still has children";
         let failed = done.into_iter().enumerate().filter(|(_, is_done)| !is_done);
         Ok(Written {
             failure: None,
             revisions,
             skipped: failed
-                .map(|(index, _)| (index, reason.to_owned()))
+                .map(|(index, _)| (index, self.why_failed(&changes[index]).to_owned()))
                 .collect(),
         })
+    }
+}
+
+impl Znodes {
+    /// The journal does not keep a command's error, so this looks at the tree as it is now.
+    fn why_failed(&self, change: &NodeChange) -> &'static str {
+        let store = &self.frontend.state.journal.read().store;
+        let parent = parent_of(&change.path)
+            .ok()
+            .and_then(|path| PastNode::load(store, path));
+        match (PastNode::load(store, &change.path), parent, &change.after) {
+            (None, None, Some(_)) => "its parent does not exist",
+            (None, Some(parent), Some(_)) if parent.is_ephemeral() => "its parent is ephemeral",
+            (Some(node), _, None) if node.has_children() => "it has children",
+            _ => CHANGED_MEANWHILE,
+        }
     }
 }
 

@@ -101,6 +101,9 @@ pub struct FailoverStatus {
     pub arbiter_round_trip_seconds: f64,
     /// The standby that may take over automatically, as last read from the arbiter.
     pub in_sync: Option<String>,
+    /// How long ago that read was sent. A machine that was frozen still has its earlier result.
+    #[serde(default)]
+    pub record_age_seconds: f64,
     /// On a standby, whether the home has renewed its lease at the arbiter within the last lease period. The home is then running,
     /// even if this site cannot reach it.
     pub home_renews: bool,
@@ -142,6 +145,8 @@ struct State {
     cluster_id: Option<u64>,
     error: Option<String>,
     last_heartbeat: Option<Instant>,
+    /// When the last request was sent to which the arbiter has responded.
+    last_request: Instant,
 }
 
 /// A site's side of the arbiter protocol. Without an arbiter it only detects the loss of all standbys.
@@ -201,6 +206,7 @@ impl ArbiterClient {
                 cluster_id: None,
                 error: None,
                 last_heartbeat: None,
+                last_request: Instant::now(),
             }),
 
             wake: watch::Sender::new(()),
@@ -343,6 +349,9 @@ impl ArbiterClient {
                 machine.handle_response(now, sent, response);
                 machine.request(now)
             });
+            if !has_failed {
+                self.state.lock().last_request = sent;
+            }
             if !was_read || matches!(next, ArbiterRequest::Read) {
                 let _ = timeout_at(next_tick(pause), wake.changed()).await;
             }
@@ -728,7 +737,11 @@ impl ArbiterClient {
             .lock()
             .bucket()
             .map(|bucket| bucket.url.clone());
-        let machine = &self.state.lock().machine;
+        let State {
+            machine,
+            last_request,
+            ..
+        } = &*self.state.lock();
         let automatic = self.config.has_arbiter();
         let rest = machine
             .lease_end()
@@ -741,6 +754,11 @@ impl ArbiterClient {
             arbiter_lacks_member: self.lacks_member.load(Ordering::Relaxed),
             arbiter_round_trip_seconds: self.round_trips.lock().longest().as_secs_f64(),
             in_sync: machine.record().and_then(|record| record.in_sync.clone()),
+            record_age_seconds: if automatic {
+                last_request.elapsed().as_secs_f64()
+            } else {
+                0.0
+            },
             home_renews: automatic && machine.home_renews(Instant::now()),
             lease_seconds: if automatic && machine.home_epoch().is_some() {
                 Some(rest.as_secs_f64())

@@ -707,6 +707,7 @@ async fn waiters_of_a_zookeeper_semaphore_are_not_its_holders() -> Result<()> {
     let all = Everything::start(&home, GatewayPlan::new(home.endpoints()), "").await?;
     let mut holder = all.zookeeper("ann:secret").await?;
     let mut waiter = all.zookeeper("ann:secret").await?;
+    let before = all.gateway.connect()?.revision().await?;
     for path in [
         "/curator",
         "/curator/locks",
@@ -733,6 +734,13 @@ async fn waiters_of_a_zookeeper_semaphore_are_not_its_holders() -> Result<()> {
     ] {
         create(&mut waiter, path, NUMBERED).await?;
     }
+    let undo = format!("undo --zookeeper --prefix /curator --to-revision {before} --yes");
+    run(
+        all.gateway.admin,
+        &undo,
+        0,
+        "0 to put, 0 to delete, 8 skipped",
+    )?;
     let mut locks = all.keys("zookeeper", "/", json!("owners")).await?;
     locks.retain(|line| line["line"] == "lock");
     let describe = |lock: &Value| {

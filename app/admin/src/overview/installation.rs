@@ -342,7 +342,9 @@ impl<'a> Installation<'a> {
     /// Whether `next` has every write that Meridian has acknowledged.
     pub(super) fn is_synchronous(&self, next: Standby<'_>) -> bool {
         let has_all_writes = if self.failover.automatic {
-            let is_confirmed = !self.lacks_arbiter(next) || self.home_hub.is_some();
+            // Since an older read of the arbiter, the home may have continued without this standby.
+            let is_recent = self.failover.record_age_seconds <= self.failover.home_lease_seconds;
+            let is_confirmed = (!self.lacks_arbiter(next) && is_recent) || self.home_hub.is_some();
             next.in_sync && is_confirmed && next.takeover.needs_operator.is_none()
         } else {
             // With `on_standby_loss = "continue"`, the home may have acknowledged writes that no standby has.
@@ -356,11 +358,12 @@ impl<'a> Installation<'a> {
 
     /// Returns the last revision that the standby in `region` is known to have stored, also if it has no elected hub.
     pub(super) fn stored_revision(&self, region: &str) -> Option<i64> {
-        if let Some(standby) = self
+        // A mirror that has not reached its cluster yet reports zero.
+        let mut standbys = self
             .standbys
             .iter()
-            .find(|standby| standby.region() == region)
-        {
+            .filter(|standby| standby.takeover.revision > 0);
+        if let Some(standby) = standbys.find(|standby| standby.region() == region) {
             return Some(standby.takeover.revision);
         }
         let hubs = self

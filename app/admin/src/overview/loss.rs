@@ -2,6 +2,8 @@
 //!
 //! The verdict and the line on each region's card both come from here, so they cannot contradict each other.
 
+use meridian_problems::Problem;
+
 use super::installation::{Installation, Standby};
 
 /// What would follow the loss of the home.
@@ -81,7 +83,21 @@ fn of_arbiter(installation: &Installation<'_>, region: &str) -> OtherLoss {
     }
     let silent = observation.silent_machines();
     let has_failed = |name: &str| {
-        silent.iter().any(|machine| machine.name == name) || observation.is_unready_witness(name)
+        let mut repairs = observation
+            .node(name)
+            .into_iter()
+            .flat_map(|node| &node.status.repairs);
+        silent.iter().any(|machine| machine.name == name)
+            || observation.is_unready_witness(name)
+            || repairs.any(|problem| {
+                matches!(
+                    problem,
+                    Problem::MemberFailed {
+                        is_of_arbiter: true,
+                        ..
+                    }
+                )
+            })
     };
     let seats: Vec<_> = observation
         .machines

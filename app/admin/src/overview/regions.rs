@@ -144,7 +144,11 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
         link: if installation.home.is_some() && !is_home {
             Some(match witness {
                 Some(level) => Link {
-                    level,
+                    level: if installation.is_up() {
+                        level
+                    } else {
+                        Level::Unknown
+                    },
                     rtt_ms: None,
                     bytes_per_second: None,
                 },
@@ -161,7 +165,7 @@ fn region(installation: &Installation<'_>, name: &str) -> Region {
 
 /// Says what a standby lacks. Without an elected hub, it has no [`Standby`].
 fn lag(installation: &Installation<'_>, region: &str, standby: Option<Standby<'_>>) -> String {
-    let Some(standby) = standby else {
+    let Some(standby) = standby.filter(|standby| standby.takeover.revision > 0) else {
         let missing = |stored| {
             revisions(
                 installation
@@ -302,8 +306,8 @@ fn node(installation: &Installation<'_>, node: &ObservedNode) -> Node {
         // The replica on a standby's machine follows the home, also while the standby stores nothing.
         revision: match current {
             Some(_) if is_of_standby => installation.stored_revision(&node.region),
-            Some(status) => Some(status.engine.revision),
-            None => None,
+            Some(status) if !is_witness => Some(status.engine.revision),
+            Some(_) | None => None,
         },
         staleness_ms: current.and_then(|status| status.engine.staleness_ms),
         connections: match current {

@@ -45,7 +45,16 @@ fn card_promises_writes_only_if_the_home_keeps_its_lease() {
         hubs.0[EU] = None;
         hubs.site(US).failover.arbiter_bucket = Some("s3://arbiter".into());
     };
-    let cases: [(Fault, &[&str], [&str; 2]); 6] = [
+    let cases: [(Fault, &[&str], [&str; 2]); 7] = [
+        (
+            |hubs| {
+                hubs.node(AP).repairs.push(ended_member(Origin::Arbiter));
+                hubs.site(US).failover.arbiter_lacks_member = true;
+                hubs.0[EU] = None;
+            },
+            &["us", "ap", "sa"],
+            [go, stop],
+        ),
         (|_| {}, &["us", "eu", "sa"], [go, go]),
         (lose_eu, &["us", "eu", "sa"], [go, stop]),
         (lose_eu, &["us", "eu", "ap"], [stop, go]),
@@ -72,7 +81,8 @@ fn card_promises_writes_only_if_the_home_keeps_its_lease() {
 
 #[test]
 fn stalled_standby_shows_what_it_has_stored() {
-    let stalls: [Fault; 2] = [
+    let stalls: [Fault; 3] = [
+        |hubs| hubs.takeover(EU).revision = 0,
         |hubs| hubs.takeover(EU).loss_seconds = Some(60.0),
         |hubs| hubs.site(EU).election.role = ElectionRole::Waiting,
     ];
@@ -136,4 +146,18 @@ fn command_for_a_stopped_machine_starts_it_in_its_directory() {
                 .contains("`meridian remove eu/hub --dir /srv/us` on us/hub")
         );
     }
+}
+
+#[test]
+fn standby_that_has_just_thawed_promises_nothing() {
+    let thawed: Fault = |hubs| {
+        hubs.0[EU] = None;
+        hubs.site(AP).failover.record_age_seconds = 4.0;
+        hubs.lose_home();
+    };
+    check(
+        &with_arbiter(),
+        thawed,
+        (HomeDown, Level::Critical, "ap", false),
+    );
 }
