@@ -62,6 +62,7 @@ impl Log for ClusterLog {
 
     async fn follow(&self, from: Revision, epoch: Option<Epoch>) -> Result<Commits, LogError> {
         let commits = self.log.follow(from, epoch).await?;
+        self.audit.resume();
         let this = Arc::new(self.clone());
         let confirmed = commits.and_then(move |commits| {
             let this = this.clone();

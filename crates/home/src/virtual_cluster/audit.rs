@@ -4,6 +4,7 @@
 
 use std::{
     collections::VecDeque,
+    ops::RangeInclusive,
     sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
     time::Duration,
 };
@@ -73,9 +74,11 @@ struct State {
     puts: VecDeque<DirectWrite>,
     /// Separate from `puts`, so that expiring leases cannot displace sampled puts.
     deletes: VecDeque<DirectWrite>,
-    /// The end times of calls with an unknown outcome. Such a call may have created a revision, so the
-    /// report omits up to one put and one delete for each of them.
-    unknown: VecDeque<Instant>,
+    /// For each call with an unknown outcome, the time from its end to the end of the outage that may have delayed it.
+    /// Such a call may have created a revision, so the report omits up to one put and one delete for each of them.
+    unknown: VecDeque<RangeInclusive<Instant>>,
+    /// When the log last had a new revision.
+    last_commit: Option<Instant>,
 }
 
 /// A write in flight. Dropping it unfinished records an unknown outcome.
@@ -139,6 +142,19 @@ impl WriteAudit {
         }
     }
 
+    /// Notes that the cluster's log has been opened again. After an outage of any length, etcd applies the proposals
+    /// that its members had stored, so the calls that failed when the log stopped may create their revisions now.
+    pub fn resume(&self) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let last_commit = state.last_commit;
+        for call in &mut state.unknown {
+            if last_commit.is_none_or(|time| time <= *call.end() + UNKNOWN_OUTCOME_WINDOW) {
+                *call = *call.start()..=now;
+            }
+        }
+    }
+
     /// Examines the next commits of the cluster's log.
     pub fn observe(&self, commits: &[Commit]) {
         let now = Instant::now();
@@ -152,6 +168,7 @@ impl WriteAudit {
                 continue;
             }
             state.position = Some(commit.revision);
+            state.last_commit = Some(now);
             if state.pending.len() == PENDING_MAX
                 || self.is_acknowledged(commit.revision)
                 || commit.records.iter().any(is_site_record)
@@ -188,17 +205,17 @@ impl WriteAudit {
         }
         let mut writes = Vec::new();
         for samples in [&state.puts, &state.deletes] {
-            let mut unknown = state.unknown.iter().copied().peekable();
+            let mut unknown = state.unknown.iter().peekable();
             for write in samples
                 .iter()
                 .filter(|write| write.time.elapsed() < DIRECT_WRITE_WINDOW)
             {
                 while unknown
-                    .next_if(|end| *end + UNKNOWN_OUTCOME_WINDOW < write.time)
+                    .next_if(|call| *call.end() + UNKNOWN_OUTCOME_WINDOW < write.time)
                     .is_some()
                 {}
                 if unknown
-                    .next_if(|end| *end <= write.time + UNKNOWN_OUTCOME_WINDOW)
+                    .next_if(|call| *call.start() <= write.time + UNKNOWN_OUTCOME_WINDOW)
                     .is_none()
                 {
                     writes.push(write.clone());
@@ -266,11 +283,9 @@ impl InFlightWrite<'_> {
 impl Drop for InFlightWrite<'_> {
     fn drop(&mut self) {
         if !self.is_outcome_known {
-            push_bounded(
-                &mut self.audit.state.lock().unknown,
-                Instant::now(),
-                UNKNOWN_OUTCOMES_MAX,
-            );
+            let mut state = self.audit.state.lock();
+            let now = Instant::now();
+            push_bounded(&mut state.unknown, now..=now, UNKNOWN_OUTCOMES_MAX);
         }
     }
 }
@@ -329,4 +344,58 @@ fn txn_has_written(response: &[u8], depth: u32) -> bool {
 
 fn has_deleted(response: &[u8]) -> bool {
     Fields(response).varint(DELETE_DELETED).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OUTAGE: Duration = Duration::from_secs(65);
+
+    fn commit(revision: i64) -> Commit {
+        let revision = Revision::new(revision);
+        let record = Record::new(meridian_keyspace::record::Fields {
+            key: b"key",
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            ..Default::default()
+        });
+        Commit {
+            revision,
+            records: vec![record],
+        }
+    }
+
+    fn audit_with_an_unknown_outcome() -> WriteAudit {
+        let audit = WriteAudit::default();
+        audit.restart(Revision::new(1));
+        drop(audit.begin(Method::KvPut));
+        audit
+    }
+
+    async fn direct_revisions(audit: &WriteAudit) -> Vec<i64> {
+        let writes = audit.report().await;
+        writes.iter().map(|write| write.revision.get()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_that_etcd_applies_after_a_long_outage_is_not_direct() {
+        let audit = audit_with_an_unknown_outcome();
+        sleep(OUTAGE).await;
+        audit.resume();
+        audit.observe(&[commit(2), commit(3)]);
+        assert_eq!(direct_revisions(&audit).await, [3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_unknown_outcome_hides_no_write_while_the_log_flows() {
+        let audit = audit_with_an_unknown_outcome();
+        sleep(OUTAGE).await;
+        audit.observe(&[commit(2)]);
+        sleep(OUTAGE).await;
+        audit.resume();
+        audit.observe(&[commit(3)]);
+        assert_eq!(direct_revisions(&audit).await, [2, 3]);
+    }
 }
