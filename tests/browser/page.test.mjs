@@ -178,7 +178,8 @@ test("markup in a key or in any name is shown as text", async () => {
   await see(page, "h1", "Yes, automatically");
   await press(region(page, "us"), "Switch over");
   await enter(page, "Operator token", token);
-  await see(page, "#outcome.critical", MARKUP);
+  await see(page, "#outcome.critical", "clients write directly");
+  await see(page, "#steps .warning", MARKUP);
   assert(await page.locator("#start").isHidden());
   // These fields have fixed values, which no other node can choose.
   const isFixed = (key, value) => ["level", "unit", "page"].includes(key) || ["home", "standby"].includes(value);

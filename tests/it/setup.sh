@@ -415,7 +415,7 @@ losses() {
     echo "$SECONDS s: one machine is left, and restarts. The command that status advises makes it the home"
     lose eu-1 ap-1 us-2 us-3
     on us-3; systemctl
-    eventually prints 'meridian recover --dry-run` on us/us-3' meridian status
+    eventually prints "meridian recover --dry-run --dir $MERIDIAN_DIR\` on us/us-3" meridian status
     prints 'left out: ' meridian recover --dry-run
     refuses 'Add --yes' meridian recover </dev/null
     prints 'us is the home' meridian recover --yes

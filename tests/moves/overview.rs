@@ -72,7 +72,10 @@ async fn a_gateway_reports_who_can_take_over_even_while_the_home_is_down() -> Re
     sites.settle().await?;
     expect(gateway, json!({"/verdict/successor": "eu"})).await?;
     sites.site_mut("us").process.kill();
-    let command = "meridian move failover --to eu --accept-loss any --dry-run";
+    let command = format!(
+        "meridian move failover --to eu --accept-loss any --dry-run --dir {}",
+        sites.site("eu").dir.display()
+    );
     expect(
         gateway,
         json!({"/verdict/answer": "home-down", "/attention/0/command": command}),

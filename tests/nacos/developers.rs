@@ -42,7 +42,17 @@ impl Developer {
     }
 
     /// Returns the lines of the response. None of them may contain a foreign name or value.
-    async fn send(&self, mut request: Value) -> Result<Vec<Value>> {
+    async fn send(&self, request: Value) -> Result<Vec<Value>> {
+        let lines = self.send_naming_foreign_keys(request.clone()).await?;
+        ensure!(
+            !json!(lines).to_string().contains("foreign"),
+            "{request}: {lines:?}"
+        );
+        Ok(lines)
+    }
+
+    /// A refusal of one of several keys repeats the name that the request has given.
+    async fn send_naming_foreign_keys(&self, mut request: Value) -> Result<Vec<Value>> {
         request["values"] = true.into();
         for (name, value) in self.fields.as_object().context("no fields")? {
             request[name] = value.clone();
@@ -50,7 +60,6 @@ impl Developer {
         let response = plain_http::post(self.admin, PATH, request.to_string()).await?;
         let body = str::from_utf8(&response.body)?;
         ensure!(response.status.is_success(), "{request}: {body}");
-        ensure!(!body.contains("foreign"), "{request}: {body}");
         let lines = body.lines().map(serde_json::from_str::<Value>);
         Ok(lines.collect::<Result<_, _>>()?)
     }
@@ -141,7 +150,9 @@ impl Developer {
 
         let missing = format!("{foreign}-missing");
         let read = json!({"read": [own, shared, foreign]});
-        let lines = self.send(json!({"prefix": true, "command": read})).await?;
+        let lines = self
+            .send_naming_foreign_keys(json!({"prefix": true, "command": read}))
+            .await?;
         same(
             "a comparison",
             Vec::from_iter(lines.iter().map(|line| json!([line["line"], line["key"]]))),
@@ -163,7 +174,7 @@ impl Developer {
         let import =
             json!({"import": writes.map(|(key, version)| (key, write(version)["write"].take()))});
         let lines = self
-            .send(json!({"prefix": true, "command": import}))
+            .send_naming_foreign_keys(json!({"prefix": true, "command": import}))
             .await?;
         let reasons = lines.iter().filter_map(|line| {
             line["reason"]

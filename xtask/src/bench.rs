@@ -10,7 +10,7 @@ use crate::{build, process, workspace::Workspace};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// Benchmark to run. See bench/README.md.
-    #[arg(value_parser = ["gateway", "relay", "query", "move", "failover", "mirror", "zookeeper", "nacos", "hostile", "check-perf", "idle", "storm", "archive", "instructions", "scale"])]
+    #[arg(value_parser = ["gateway", "relay", "query", "move", "failover", "mirror", "zookeeper", "nacos", "writes", "hostile", "check-perf", "idle", "storm", "archive", "instructions", "scale"])]
     name: String,
     /// Options for the benchmark, such as `--quick` or `--json FILE`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

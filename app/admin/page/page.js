@@ -281,13 +281,13 @@ const switchoverPath = (region) => `move?switchover&to=${encodeURIComponent(regi
 Object.assign(ACTIONS, {
   async check(region) {
     const opened = openOperation(`Check a switchover to ${region}`, "The checks change nothing.",
-      overview.home_hub, `meridian move switchover --to ${region} --dry-run${overview.home_hub_option}`);
+      overview.home_hub, `meridian move switchover --to ${region} --dry-run` + overview.home_hub_option);
     if (await opened) run(`${switchoverPath(region)}&dry_run`);
   },
   async switchover(region) {
     const opened = openOperation(`Switch over from ${overview.home} to ${region}`,
       `Writes pause briefly in all regions, and none is lost. Region ${overview.home} becomes a standby.`,
-      overview.home_hub, `meridian move switchover --to ${region}${overview.home_hub_option}`);
+      overview.home_hub, `meridian move switchover --to ${region}` + overview.home_hub_option);
     if ((await opened) && (await run(`${switchoverPath(region)}&dry_run`))) offerAction(`Switch over to ${region}`, switchoverPath(region), region);
   },
   async account() {
